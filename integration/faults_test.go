@@ -10,8 +10,8 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/chaos"
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/history"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
 // Whatever happens to the nodes, the lock keeps its promises: exclusion, rising fences, no key left
@@ -24,7 +24,7 @@ func TestFaults(t *testing.T) {
 			t.Parallel()
 			for _, row := range group.rows { // one after the other
 				t.Run(row.list, func(t *testing.T) {
-					cfg := chaos.Config{Nodes: cluster.Spec{Kind: group.kind, Nodes: 5}, Plain: row.plain, Duration: 2 * time.Second, Preset: chaos.Preset{
+					cfg := chaos.Config{Nodes: testbed.Spec{Kind: group.kind, Nodes: 5}, Plain: row.plain, Duration: 2 * time.Second, Preset: chaos.Preset{
 						Faults: strings.Fields(row.list), Need: map[string]int{}, Processes: [][]string{{"short", "free"}, {"short", "long", "free"}},
 					}}
 					if row.outage {
@@ -42,13 +42,13 @@ func TestFaults(t *testing.T) {
 
 // faults are what happens to which nodes.
 var faults = map[string]struct {
-	kind cluster.Kind
+	kind testbed.Kind
 	rows []row
 }{
-	"containers": {cluster.Docker, []row{
+	"containers": {testbed.Docker, []row{
 		{list: "kill:minority@0.2s+0.5s kill:all:empty@2s+1s", outage: true},
 	}},
-	"processes": {cluster.Process, []row{
+	"processes": {testbed.Process, []row{
 		{list: "pause:minority@0.2s+1s"},
 		{list: "pause:majority@0.2s+1.5s", outage: true},
 		{list: "kill:next@0.2s+0.1s/0.6s"},
@@ -58,7 +58,7 @@ var faults = map[string]struct {
 		{list: "clock-rate:1:1.083@0s+2s clock-rate:1:0.917@0s+2s"}, // chrony slews that fast
 		{list: "clock-step:2:-1h@0.2s"},
 	}},
-	"networks": {cluster.Process, []row{
+	"networks": {testbed.Process, []row{
 		{list: "cut:minority@0.2s+1s"},
 		{list: "cut:minority@0.2s+1s", plain: true},
 		{list: "black-hole:minority@0.2s+1s"},
@@ -77,7 +77,7 @@ type row struct {
 // that.
 func TestProtectedMode(t *testing.T) {
 	t.Parallel()
-	addr := start(t, cluster.Spec{Kind: cluster.Docker, Nodes: 1}).Addrs()[0]
+	addr := start(t, testbed.Spec{Kind: testbed.Docker, Nodes: 1}).Addrs()[0]
 	admin := redis.NewClient(&redis.Options{Addr: addr})
 	defer admin.Close()
 	if err := admin.ConfigSet(t.Context(), "protected-mode", "yes").Err(); err != nil {

@@ -1,5 +1,5 @@
 // Command integration gets the Redis image that the tests in this folder use, and prints its name
-// on stdout. Progress goes to stderr. See cluster.Image for how it chooses.
+// on stdout. Progress goes to stderr. See testbed.Image for how it chooses.
 //
 // The tests try the lock on real Redis servers: containers that are killed, and redis-server
 // processes whose network and clocks are broken.
@@ -12,7 +12,7 @@ import (
 	"os"
 	"os/signal"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
 func main() {
@@ -20,7 +20,7 @@ func main() {
 	log.SetPrefix("image: ")
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
-	name, err := cluster.Image(ctx, true, log.Printf)
+	name, err := testbed.Image(ctx, true, log.Printf)
 	if err != nil {
 		log.Fatal(err)
 	}

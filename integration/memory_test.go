@@ -10,28 +10,28 @@ import (
 	"testing"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
 // losses are ways in which a server forgets the lock of owner. old is what it had on disk before.
 var losses = []struct {
 	name string
-	lose func(t *testing.T, n *cluster.Node, owner, old string)
+	lose func(t *testing.T, n *testbed.Node, owner, old string)
 }{
-	{"restart without data", func(t *testing.T, n *cluster.Node, _, _ string) { restart(t, n, cluster.Forget, nil) }},
-	{"old snapshot", func(t *testing.T, n *cluster.Node, _, old string) {
-		restart(t, n, cluster.Keep, func() error {
+	{"restart without data", func(t *testing.T, n *testbed.Node, _, _ string) { restart(t, n, testbed.Forget, nil) }},
+	{"old snapshot", func(t *testing.T, n *testbed.Node, _, old string) {
+		restart(t, n, testbed.Keep, func() error {
 			return errors.Join(os.RemoveAll(n.Dir), os.CopyFS(n.Dir, os.DirFS(old)))
 		})
 	}},
-	{"power cut", func(t *testing.T, n *cluster.Node, owner, _ string) {
-		restart(t, n, cluster.Keep, func() error { return cutLog(n, owner) })
+	{"power cut", func(t *testing.T, n *testbed.Node, owner, _ string) {
+		restart(t, n, testbed.Keep, func() error { return cutLog(n, owner) })
 	}},
-	{"flush", func(t *testing.T, n *cluster.Node, _, _ string) { ask(t, n, "FLUSHALL") }},
-	{"database swap", func(t *testing.T, n *cluster.Node, _, _ string) { ask(t, n, "SWAPDB", 0, 1) }},
-	{"eviction", func(t *testing.T, n *cluster.Node, _, _ string) { // the meta key does not expire
+	{"flush", func(t *testing.T, n *testbed.Node, _, _ string) { ask(t, n, "FLUSHALL") }},
+	{"database swap", func(t *testing.T, n *testbed.Node, _, _ string) { ask(t, n, "SWAPDB", 0, 1) }},
+	{"eviction", func(t *testing.T, n *testbed.Node, _, _ string) { // the meta key does not expire
 		ask(t, n, "CONFIG", "SET", "maxmemory-policy", "volatile-lru")
 		ask(t, n, "CONFIG", "SET", "maxmemory", "1")
 		ask(t, n, "GET", "key")
@@ -39,13 +39,13 @@ var losses = []struct {
 		ask(t, n, "CONFIG", "SET", "maxmemory-policy", "noeviction")
 		time.Sleep(1100 * time.Millisecond) // connections that stay open look at the server once a second
 	}},
-	{"promotion", func(t *testing.T, n *cluster.Node, _, _ string) {
-		host, port, _ := net.SplitHostPort(start(t, cluster.Spec{Nodes: 1, Args: []string{"--repl-diskless-sync-delay", "0"}}).Addrs()[0])
+	{"promotion", func(t *testing.T, n *testbed.Node, _, _ string) {
+		host, port, _ := net.SplitHostPort(start(t, testbed.Spec{Nodes: 1, Args: []string{"--repl-diskless-sync-delay", "0"}}).Addrs()[0])
 		ask(t, n, "REPLICAOF", host, port)
 		eventually(t, func() bool { return ask(t, n, "EXISTS", "key") == int64(0) }, "the node does not become a replica")
 		ask(t, n, "REPLICAOF", "NO", "ONE")
 	}},
-	{"clock step", func(t *testing.T, n *cluster.Node, _, _ string) {
+	{"clock step", func(t *testing.T, n *testbed.Node, _, _ string) {
 		if err := n.Clock.Step(30 * time.Second); err != nil {
 			t.Fatal(err)
 		}
@@ -57,7 +57,7 @@ var losses = []struct {
 // majority that knows nothing of the lock.
 func TestMemoryLoss(t *testing.T) {
 	t.Parallel()
-	c := start(t, cluster.Spec{Nodes: 3, Proxied: true, Clocks: true, Args: []string{"--appendonly", "yes"}})
+	c := start(t, testbed.Spec{Nodes: 3, Proxied: true, Clocks: true, Args: []string{"--appendonly", "yes"}})
 	cfg := brief
 	cfg.NoRenew = true
 	cfg.TTL, cfg.MaxTTL = 2*cfg.TTL, 2*cfg.TTL // it has to outlive the loss
@@ -108,7 +108,7 @@ func TestMemoryLoss(t *testing.T) {
 }
 
 // restart kills a node, changes what it has on disk, and starts it again.
-func restart(t *testing.T, n *cluster.Node, data cluster.Data, change func() error) {
+func restart(t *testing.T, n *testbed.Node, data testbed.Data, change func() error) {
 	t.Helper()
 	if err := n.Kill(t.Context()); err != nil {
 		t.Fatal(err)
@@ -125,7 +125,7 @@ func restart(t *testing.T, n *cluster.Node, data cluster.Data, change func() err
 
 // cutLog cuts the log of a dead node in the middle of the command that stored owner, as a power cut
 // does to a server that does not write every command to disk at once.
-func cutLog(n *cluster.Node, owner string) error {
+func cutLog(n *testbed.Node, owner string) error {
 	logs, _ := filepath.Glob(filepath.Join(n.Dir, "appendonlydir", "*.incr.aof"))
 	logs = append(logs, filepath.Join(n.Dir, "appendonly.aof")) // before Redis 7
 	for _, name := range logs {

@@ -11,9 +11,9 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -21,7 +21,7 @@ import (
 // failover, and follows when independent masters replace the group.
 func TestSentinel(t *testing.T) {
 	t.Parallel()
-	c := start(t, cluster.Spec{Nodes: 5})
+	c := start(t, testbed.Spec{Nodes: 5})
 	free, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -58,7 +58,7 @@ func TestSentinel(t *testing.T) {
 		t.Errorf("got %+v", health)
 	}
 	lease := lock(t, l, "key")
-	each(t, c, func(n *cluster.Node) error { return n.Kill(t.Context()) }, 0)
+	each(t, c, func(n *testbed.Node) error { return n.Kill(t.Context()) }, 0)
 	_ = lease.Unlock(t.Context()) // it is lost if the failover took longer than its TTL
 	unlock(t, lock(t, l, "key"))
 
@@ -71,6 +71,6 @@ func TestSentinel(t *testing.T) {
 		t.Fatal(err)
 	}
 	unlock(t, lock(t, l, "key"))
-	each(t, c, func(n *cluster.Node) error { return n.Kill(t.Context()) }, 1)
+	each(t, c, func(n *testbed.Node) error { return n.Kill(t.Context()) }, 1)
 	unlock(t, lock(t, l, "key"))
 }

@@ -22,8 +22,8 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/inspect"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -31,7 +31,7 @@ import (
 // password.
 func TestErrorsThatOnlyTheUserCanMend(t *testing.T) {
 	t.Parallel()
-	c := start(t, cluster.Spec{Nodes: 1, Args: []string{"--maxclients", "40"}})
+	c := start(t, testbed.Spec{Nodes: 1, Args: []string{"--maxclients", "40"}})
 	addr := c.Addrs()[0]
 	unlock(t, lock(t, ready(t, c.Addrs(), brief), "key"))
 	ask(t, c.Nodes()[0], "SET", "text", "v")
@@ -76,7 +76,7 @@ func TestErrorsThatOnlyTheUserCanMend(t *testing.T) {
 func TestUserWithTheRulesOfTheError(t *testing.T) {
 	t.Parallel()
 	socket := filepath.Join(t.TempDir(), "redis.sock")
-	c := start(t, cluster.Spec{Nodes: 1, Args: []string{"--requirepass", "other", "--unixsocket", socket}})
+	c := start(t, testbed.Spec{Nodes: 1, Args: []string{"--requirepass", "other", "--unixsocket", socket}})
 	admin := redis.NewClient(&redis.Options{Addr: c.Addrs()[0], Password: "other"})
 	defer admin.Close()
 	set := func(rules ...any) {
@@ -124,7 +124,7 @@ func TestManualsRedisConf(t *testing.T) {
 	if err := os.WriteFile(file, []byte(conf), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	c := start(t, cluster.Spec{Nodes: 1, Args: []string{"--include", file}})
+	c := start(t, testbed.Spec{Nodes: 1, Args: []string{"--include", file}})
 	unlock(t, lock(t, ready(t, []string{"redis://locks:PASSWORD@" + c.Addrs()[0]}, usual), "orders/1"))
 	for user, want := range map[string]string{"locks:PASSWORD": "NOPERM", "admin:ADMIN-PASSWORD": ""} {
 		options, err := redis.ParseURL("redis://" + user + "@" + c.Addrs()[0])
@@ -151,7 +151,7 @@ func TestTLS(t *testing.T) {
 	}
 	_, port, _ := net.SplitHostPort(listener.Addr().String())
 	listener.Close()
-	c := start(t, cluster.Spec{Nodes: 1, Args: []string{
+	c := start(t, testbed.Spec{Nodes: 1, Args: []string{
 		"--tls-port", port, "--tls-auth-clients", "yes", "--tls-ca-cert-file", filepath.Join(dir, "cert.pem"),
 		"--tls-cert-file", filepath.Join(dir, "cert.pem"), "--tls-key-file", filepath.Join(dir, "key.pem"),
 	}})

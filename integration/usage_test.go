@@ -11,8 +11,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/inspect"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -20,15 +20,15 @@ import (
 // The status shows who holds them.
 func TestFullMemory(t *testing.T) {
 	t.Parallel()
-	c := start(t, cluster.Spec{Nodes: 3})
+	c := start(t, testbed.Spec{Nodes: 3})
 	l := ready(t, c.Addrs(), brief)
 	prove(t, func() bool {
 		lease := lock(t, l, "held")
 		limit := func(bytes int) {
-			each(t, c, func(n *cluster.Node) error { ask(t, n, "CONFIG", "SET", "maxmemory", bytes); return nil })
+			each(t, c, func(n *testbed.Node) error { ask(t, n, "CONFIG", "SET", "maxmemory", bytes); return nil })
 		}
 		limit(1)
-		each(t, c, func(n *cluster.Node) error { ask(t, n, "CLIENT", "KILL", "TYPE", "normal"); return nil })
+		each(t, c, func(n *testbed.Node) error { ask(t, n, "CLIENT", "KILL", "TYPE", "normal"); return nil })
 		refused(t, l, "OOM command not allowed")
 		other := dial(t, c.Addrs(), brief)
 		refused(t, other, "OOM command not allowed")
@@ -57,7 +57,7 @@ func TestFullMemory(t *testing.T) {
 // A node that cannot write a snapshot refuses every write. The error says so in one sentence.
 func TestSnapshotsFail(t *testing.T) {
 	t.Parallel()
-	c := start(t, cluster.Spec{Nodes: 1})
+	c := start(t, testbed.Spec{Nodes: 1})
 	l := ready(t, c.Addrs(), brief)
 	n := c.Nodes()[0]
 	ask(t, n, "CONFIG", "SET", "save", "3600 1")
@@ -77,7 +77,7 @@ func TestSnapshotsFail(t *testing.T) {
 // fences.
 func TestFencesNeedLittleMemory(t *testing.T) {
 	t.Parallel()
-	c := start(t, cluster.Spec{Nodes: 1})
+	c := start(t, testbed.Spec{Nodes: 1})
 	l := ready(t, c.Addrs(), usual)
 	unlock(t, lock(t, l, "key"))
 	// A counter for every field that a key can name.
@@ -104,7 +104,7 @@ func TestFencesNeedLittleMemory(t *testing.T) {
 // Waiters do not poll: a hundred of them cost the nodes little.
 func TestWaitersDoNotPoll(t *testing.T) {
 	t.Parallel()
-	c := start(t, cluster.Spec{Nodes: 3})
+	c := start(t, testbed.Spec{Nodes: 3})
 	holder, other := ready(t, c.Addrs(), usual), dial(t, c.Addrs(), usual)
 	ctx, cancel := context.WithCancel(t.Context())
 	var waiting sync.WaitGroup
@@ -140,7 +140,7 @@ func TestWaitersDoNotPoll(t *testing.T) {
 // a node that died.
 func TestOldServerIsNewToTheLock(t *testing.T) {
 	t.Parallel()
-	c := start(t, cluster.Spec{Nodes: 3})
+	c := start(t, testbed.Spec{Nodes: 3})
 	time.Sleep(wait + 200*time.Millisecond) // longer than any lock could last
 	l := dial(t, c.Addrs(), brief)
 	began := time.Now()
@@ -155,7 +155,7 @@ func TestOldServerIsNewToTheLock(t *testing.T) {
 // that may forget locks, and one server under two addresses, get no vote.
 func TestServersThatMustNotVote(t *testing.T) {
 	t.Parallel()
-	c := start(t, cluster.Spec{Nodes: 4})
+	c := start(t, testbed.Spec{Nodes: 4})
 	l := ready(t, c.Addrs()[:3], brief)
 	unlock(t, lock(t, l, "key"))
 	host, port, _ := net.SplitHostPort(c.Addrs()[0])
@@ -166,11 +166,11 @@ func TestServersThatMustNotVote(t *testing.T) {
 	}, "Check does not warn of a replica")
 
 	refused(t, dial(t, []string{c.Addrs()[3]}, brief), "a replica, not a master")
-	twice := start(t, cluster.Spec{Nodes: 1}).Addrs()[0]
+	twice := start(t, testbed.Spec{Nodes: 1}).Addrs()[0]
 	again := strings.Replace(twice, "127.0.0.1", "localhost", 1)
 	refused(t, dial(t, []string{twice, again, "127.0.0.1:1"}, brief), "same server") // one vote
 
-	each(t, c, func(n *cluster.Node) error {
+	each(t, c, func(n *testbed.Node) error {
 		ask(t, n, "CONFIG", "SET", "maxmemory", "100mb")
 		ask(t, n, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
 		return nil

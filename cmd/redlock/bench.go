@@ -14,8 +14,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/quorumlock/quorumlock/internal/bench"
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/report"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -26,7 +26,7 @@ func newBench() *cobra.Command {
 	var (
 		cfg = bench.Config{
 			Load:   bench.Load{Duration: 10 * time.Second, TTL: redlock.DefaultTTL, MaxTTL: redlock.DefaultMaxTTL},
-			Nodes:  cluster.Spec{Nodes: 5},
+			Nodes:  testbed.Spec{Nodes: 5},
 			Worker: workerCommand(benchWorker),
 		}
 		reach   connectionFlags
@@ -45,11 +45,11 @@ func newBench() *cobra.Command {
 				return fmt.Errorf("--keys %q: %w", cfg.Keys, err)
 			}
 			for _, text := range faults {
-				fault, err := cluster.ParseFault(text)
+				fault, err := testbed.ParseFault(text)
 				if err != nil {
 					return err
 				}
-				if fault.Kind == cluster.Nodes || slices.Contains([]string{"client", "holder", "operator"}, fault.Target) {
+				if fault.Kind == testbed.Nodes || slices.Contains([]string{"client", "holder", "operator"}, fault.Target) {
 					return fmt.Errorf("fault %s: bench breaks nodes only", fault)
 				}
 				cfg.Faults = append(cfg.Faults, fault)

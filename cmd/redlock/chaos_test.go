@@ -7,8 +7,8 @@ import (
 	"unicode/utf8"
 
 	"github.com/quorumlock/quorumlock/internal/chaos"
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/history"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
 // fits checks that no line is wider than a terminal of 80 columns.
@@ -24,7 +24,7 @@ func fits(t *testing.T, text string) {
 // The demo tells what clients and faults do, in plain words.
 func TestStory(t *testing.T) {
 	var out strings.Builder
-	s := &story{out: &out, nodes: cluster.Spec{Kind: cluster.Process, Nodes: 5}}
+	s := &story{out: &out, nodes: testbed.Spec{Kind: testbed.Process, Nodes: 5}}
 	s.begin()
 	kill := func(over bool, nodes ...int) chaos.Event {
 		return chaos.Event{Over: over, Fault: &history.Fault{Name: "kill", Nodes: nodes}}

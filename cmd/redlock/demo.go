@@ -11,13 +11,13 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/quorumlock/quorumlock/internal/chaos"
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/history"
 	"github.com/quorumlock/quorumlock/internal/report"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
 func newDemo() *cobra.Command {
-	nodes := cluster.Spec{Nodes: 5}
+	nodes := testbed.Spec{Nodes: 5}
 	asJSON := false
 	cmd := &cobra.Command{
 		Use:   "demo",
@@ -68,7 +68,7 @@ func newDemo() *cobra.Command {
 type story struct {
 	out     io.Writer
 	paint   palette
-	nodes   cluster.Spec
+	nodes   testbed.Spec
 	killed  int  // nodes
 	refused bool // an error was printed in full
 	up      bool // the clients have begun

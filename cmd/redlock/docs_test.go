@@ -15,7 +15,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
 // read returns a page of the docs.
@@ -32,7 +32,7 @@ func read(t *testing.T, name string) string {
 // REDLOCK_ADDRS, and redis1. run runs a reader's command on them, and own puts their addresses into
 // a text.
 func startReadersNodes(t *testing.T) (run func(command string), own func(text string) string) {
-	nodes, err := cluster.Start(t.Context(), cluster.Spec{Kind: cluster.Embedded, Nodes: 6})
+	nodes, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Embedded, Nodes: 6})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,9 +17,9 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 	"github.com/spf13/cobra"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/inherited"
 	"github.com/quorumlock/quorumlock/internal/runner"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
 func TestMain(m *testing.M) {
@@ -53,7 +53,7 @@ func TestScripts(t *testing.T) {
 			return exec.Command("/usr/bin/python3", "-c", "import redis").Run() == nil, nil
 		},
 		Setup: func(env *testscript.Env) error {
-			env.Values[nodesKey{}] = make([]*cluster.Cluster, 1)
+			env.Values[nodesKey{}] = make([]*testbed.Bed, 1)
 			clients, err := filepath.Abs("testdata/clients")
 			env.Setenv("CLIENTS", clients)
 			return err

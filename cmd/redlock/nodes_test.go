@@ -14,7 +14,7 @@ import (
 	"github.com/redis/go-redis/v9"
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -24,12 +24,12 @@ type nodesKey struct{}
 // startNodes N [KIND]: has so many new nodes, by default in memory, which REDLOCK_ADDRS names, and
 // NODE0, NODE1, … one by one.
 func startNodes(ts *testscript.TestScript, neg bool, args []string) {
-	args = append(args, string(cluster.Embedded))
+	args = append(args, string(testbed.Embedded))
 	count, err := strconv.Atoi(args[0])
 	if neg || err != nil {
 		ts.Fatalf("usage: nodes N [KIND]")
 	}
-	c, err := cluster.Start(context.Background(), cluster.Spec{Kind: cluster.Kind(args[1]), Nodes: count})
+	c, err := testbed.Start(context.Background(), testbed.Spec{Kind: testbed.Kind(args[1]), Nodes: count})
 	ts.Check(err)
 	ts.Defer(func() { ts.Check(c.Close()) })
 	ts.Setenv("REDLOCK_ADDRS", strings.Join(c.Addrs(), ","))
@@ -98,8 +98,8 @@ func holdKey(ts *testscript.TestScript, neg bool, args []string) {
 }
 
 // started returns where the script keeps its nodes.
-func started(ts *testscript.TestScript) []*cluster.Cluster {
-	return ts.Value(nodesKey{}).([]*cluster.Cluster)
+func started(ts *testscript.TestScript) []*testbed.Bed {
+	return ts.Value(nodesKey{}).([]*testbed.Bed)
 }
 
 // What is listed again and again fits the terminal, and keeps its last line.

@@ -14,16 +14,16 @@ import (
 
 	"github.com/google/uuid"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
 // Config is one run.
 type Config struct {
 	Load
-	Nodes    cluster.Spec // nodes to start
+	Nodes    testbed.Spec // nodes to start
 	Existing []string     // or addresses of nodes that run already
-	Faults   []cluster.Fault
+	Faults   []testbed.Fault
 	Seed     uint64           // draws the nodes that faults hit
 	Worker   func() *exec.Cmd // returns a command that calls Work
 	Notify   func(Event)      // is called for each event, one call at a time
@@ -60,10 +60,10 @@ func Run(ctx context.Context, cfg Config) (_ *Result, err error) {
 	for i := range tasks {
 		tasks[i] = r.task(i)
 	}
-	if r.processes, err = cluster.StartWorkers(ctx, tasks, func(int) *exec.Cmd { return r.Worker() }, func(int, *cluster.Worker) {}); err != nil {
+	if r.processes, err = testbed.StartWorkers(ctx, tasks, func(int) *exec.Cmd { return r.Worker() }, func(int, *testbed.Worker) {}); err != nil {
 		return nil, err
 	}
-	defer cluster.KillWorkers(r.processes) // for errors: otherwise they have ended
+	defer testbed.KillWorkers(r.processes) // for errors: otherwise they have ended
 	if err := r.measure(ctx, plan, locker); err != nil {
 		return nil, err
 	}
@@ -73,9 +73,9 @@ func Run(ctx context.Context, cfg Config) (_ *Result, err error) {
 // run is a Run under way.
 type run struct {
 	Config
-	nodes     *cluster.Cluster
+	nodes     *testbed.Bed
 	prefix    string // of all keys
-	processes []*cluster.Worker
+	processes []*testbed.Worker
 
 	// mu guards result while there are workers, but for Others.Lock, which is lockBeside's. It is held
 	// while Notify runs.
@@ -85,11 +85,11 @@ type run struct {
 
 func (r *run) startNodes(ctx context.Context) (err error) {
 	if len(r.Existing) > 0 {
-		r.nodes, err = cluster.Attach(ctx, cluster.Existing{Addrs: r.Existing, Faults: r.Faults})
+		r.nodes, err = testbed.Attach(ctx, testbed.Existing{Addrs: r.Existing, Faults: r.Faults})
 		return err
 	}
 	r.Nodes.Faults = r.Faults
-	r.nodes, err = cluster.Start(ctx, r.Nodes)
+	r.nodes, err = testbed.Start(ctx, r.Nodes)
 	return err
 }
 
@@ -97,12 +97,12 @@ func (r *run) startNodes(ctx context.Context) (err error) {
 // be granted.
 func (r *run) checkNodes(ctx context.Context, locker *redlock.Locker) error {
 	if len(r.Existing) == 0 {
-		if err := cluster.Patiently(ctx, locker.Init); err != nil {
+		if err := testbed.Patiently(ctx, locker.Init); err != nil {
 			return err
 		}
 	}
 	var health redlock.Health
-	err := cluster.Patiently(ctx, func(ctx context.Context) (err error) {
+	err := testbed.Patiently(ctx, func(ctx context.Context) (err error) {
 		health, err = locker.Check(ctx)
 		return err
 	})
@@ -119,7 +119,7 @@ func (r *run) task(process int) *task {
 
 // measure has all processes lock at the same time, while the faults happen. It returns when they
 // have ended. Meanwhile locker shows what they do to others.
-func (r *run) measure(ctx context.Context, plan []cluster.Injection, locker *redlock.Locker) error {
+func (r *run) measure(ctx context.Context, plan []testbed.Injection, locker *redlock.Locker) error {
 	running, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	start := time.Now().Add(50 * time.Millisecond) // by then all know it
@@ -133,7 +133,7 @@ func (r *run) measure(ctx context.Context, plan []cluster.Injection, locker *red
 			}
 		})
 	}
-	cluster.Sleep(running, time.Until(r.result.Started))
+	testbed.Sleep(running, time.Until(r.result.Started))
 	measuring, cancel := context.WithDeadline(running, r.result.Started.Add(r.Duration))
 	defer cancel()
 	if r.Leases > 0 {
@@ -150,7 +150,7 @@ func (r *run) measure(ctx context.Context, plan []cluster.Injection, locker *red
 		if r.result.Interrupted {
 			_ = w.Send("stop")
 		}
-		w.Stop(cluster.WorkerTimeout)
+		w.Stop(testbed.WorkerTimeout)
 	}
 	background.Wait()
 	if ctx.Err() == nil { // else what was measured until then is the result
@@ -177,12 +177,12 @@ func (r *run) lockBeside(ctx context.Context, locker *redlock.Locker) {
 		if err == nil {
 			_ = lease.Unlock(ctx)
 		}
-		cluster.Sleep(ctx, 20*time.Millisecond)
+		testbed.Sleep(ctx, 20*time.Millisecond)
 	}
 }
 
 // receive adds what a worker measures to the result, until it ends.
-func (r *run) receive(w *cluster.Worker) error {
+func (r *run) receive(w *testbed.Worker) error {
 	for interval := 0; ; interval++ {
 		var message []byte
 		if w.Receive(&message) != nil {
@@ -199,7 +199,7 @@ func (r *run) receive(w *cluster.Worker) error {
 }
 
 // addFault tells when a fault begins and ends, and notes it when it is over.
-func (r *run) addFault(i cluster.Injection) {
+func (r *run) addFault(i testbed.Injection) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch {
@@ -214,7 +214,7 @@ func (r *run) addFault(i cluster.Injection) {
 // removeKeys closes locker, and then counts and deletes the keys that are left on the nodes.
 func (r *run) removeKeys(ctx context.Context, locker *redlock.Locker) {
 	_ = locker.Close()
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cluster.WorkerTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), testbed.WorkerTimeout)
 	defer cancel()
 	for _, n := range r.nodes.Nodes() {
 		keys, err := n.RemoveKeys(ctx, r.prefix)

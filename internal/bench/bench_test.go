@@ -15,8 +15,8 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/inherited"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -29,7 +29,7 @@ func TestMain(m *testing.M) {
 	if os.Getenv(workerVariable) == "" {
 		os.Exit(m.Run())
 	}
-	err := Work(cluster.NewPipe(os.Stdin, os.Stdout))
+	err := Work(testbed.NewPipe(os.Stdin, os.Stdout))
 	if err == nil && os.Getenv(workerVariable) == "fails late" {
 		err = errors.New("no memory")
 	}
@@ -43,7 +43,7 @@ func TestMain(m *testing.M) {
 func quick() Config {
 	return Config{
 		Load:  Load{Processes: 1, Workers: 4, Keys: "distinct", Duration: 400 * time.Millisecond, TTL: 2 * time.Second, MaxTTL: 2 * time.Second},
-		Nodes: cluster.Spec{Kind: cluster.Embedded, Nodes: 3},
+		Nodes: testbed.Spec{Kind: testbed.Embedded, Nodes: 3},
 		Worker: func() *exec.Cmd {
 			cmd := exec.Command(os.Args[0])
 			cmd.Env = append(os.Environ(), workerVariable+"=1")
@@ -115,7 +115,7 @@ func TestStallShows(t *testing.T) {
 // of the fault, all nodes are measured, and none remembers the proxy. The result fits terminals.
 // When a process fails at the start, the error says why, and no key is left.
 func TestRun(t *testing.T) {
-	nodes, err := cluster.Start(t.Context(), cluster.Spec{Kind: cluster.Embedded, Nodes: 3})
+	nodes, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Embedded, Nodes: 3})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -126,7 +126,7 @@ func TestRun(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer locker.Close()
-	if err := cluster.Patiently(t.Context(), locker.Init); err != nil {
+	if err := testbed.Patiently(t.Context(), locker.Init); err != nil {
 		t.Fatal(err)
 	}
 	cfg.Existing, cfg.Processes = nodes.Addrs()[:2], 2
@@ -134,7 +134,7 @@ func TestRun(t *testing.T) {
 		t.Errorf("got %v for two of three nodes", err)
 	}
 	cfg.Existing = nodes.Addrs()
-	cfg.Faults = []cluster.Fault{{Kind: cluster.Slow, Target: "#1", Value: "1ms", Start: 100 * time.Millisecond, Length: 100 * time.Millisecond}}
+	cfg.Faults = []testbed.Fault{{Kind: testbed.Slow, Target: "#1", Value: "1ms", Start: 100 * time.Millisecond, Length: 100 * time.Millisecond}}
 	var said []string
 	cfg.Notify = func(e Event) {
 		if e.Text != "" {
@@ -185,7 +185,7 @@ func TestInterrupt(t *testing.T) {
 			interrupt()
 		}
 	}
-	cfg.Faults = []cluster.Fault{{Kind: cluster.Pause, Target: "1", Start: 150 * time.Millisecond}}
+	cfg.Faults = []testbed.Fault{{Kind: testbed.Pause, Target: "1", Start: 150 * time.Millisecond}}
 	r, err := Run(ctx, cfg)
 	if err != nil || !r.Interrupted || r.Seconds > 60 {
 		t.Errorf("got %+v, %v", r, err)

@@ -14,14 +14,14 @@ import (
 	"text/tabwriter"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/report"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
 // Result is what a run found, of all processes together. Each process sends one for each interval.
 type Result struct {
 	Load        Load             `json:"load"` // durations are in nanoseconds
-	Kind        cluster.Kind     `json:"kind"` // of nodes that were started; empty: they were running
+	Kind        testbed.Kind     `json:"kind"` // of nodes that were started; empty: they were running
 	Machine     string           `json:"machine"`
 	Started     time.Time        `json:"started"`
 	Interrupted bool             `json:"interrupted"`
@@ -41,7 +41,7 @@ type Result struct {
 	CPU    float64             `json:"cpu_us_per_lock"`
 	Memory uint64              `json:"memory_bytes"` // of the processes, at the end
 	Nodes  []NodeResult        `json:"nodes"`
-	Faults []cluster.Injection `json:"faults"`
+	Faults []testbed.Injection `json:"faults"`
 	Series []Point             `json:"series"`
 	Others Others              `json:"others,omitzero"` // with Load.Leases
 
@@ -321,7 +321,7 @@ func (r *Result) incidents() []string {
 	return all
 }
 
-func faultText(f cluster.Injection) string {
+func faultText(f testbed.Injection) string {
 	var nodes []string
 	for _, n := range f.Nodes {
 		nodes = append(nodes, strconv.Itoa(n+1))

@@ -16,7 +16,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -65,13 +65,13 @@ func (k Keys) Parse() (kind string, n int, err error) {
 // task is what a process is started with.
 type task struct {
 	Load
-	cluster.Route
+	testbed.Route
 	Process int
 	Prefix  string // of all keys
 }
 
 // Work is the main function of a process of the load.
-func Work(pipe *cluster.Pipe) error {
+func Work(pipe *testbed.Pipe) error {
 	var t task
 	if err := pipe.Receive(&t); err != nil {
 		return err
@@ -85,7 +85,7 @@ func Work(pipe *cluster.Pipe) error {
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
 	// Lock would wait for nodes that refuse the connections of this process.
-	if err := cluster.Patiently(ctx, func(ctx context.Context) error { _, err := locker.Check(ctx); return err }); err != nil {
+	if err := testbed.Patiently(ctx, func(ctx context.Context) error { _, err := locker.Check(ctx); return err }); err != nil {
 		return err
 	}
 	if m.leases, err = t.hold(ctx, locker); err != nil {
@@ -128,15 +128,15 @@ func (t *task) run(ctx context.Context, locker *redlock.Locker, m *meter, start 
 		})
 	}
 	close(all)
-	cluster.Sleep(ctx, time.Until(begin))
+	testbed.Sleep(ctx, time.Until(begin))
 	m.cpu = processorTime()
 	for over := t.interval(); over < t.Duration && ctx.Err() == nil; over += t.interval() {
-		cluster.Sleep(ctx, time.Until(begin.Add(over)))
+		testbed.Sleep(ctx, time.Until(begin.Add(over)))
 		if err := send(m.next()); err != nil {
 			return err
 		}
 	}
-	cluster.Sleep(ctx, time.Until(begin.Add(t.Duration)))
+	testbed.Sleep(ctx, time.Until(begin.Add(t.Duration)))
 	// Sent before the workers end: with many calls under way, that can take longer than the run.
 	err := send(m.last())
 	stop()
@@ -168,11 +168,11 @@ func (t *task) locker(o *redlock.Observer) (*redlock.Locker, error) {
 func (t *task) work(ctx context.Context, locker *redlock.Locker, worker int, start time.Time, m *meter) {
 	number, all := t.Process*t.Workers+worker, t.Processes*t.Workers
 	acquire, due := t.acquirer(locker, number), start
-	cluster.Sleep(ctx, time.Until(start))
+	testbed.Sleep(ctx, time.Until(start))
 	for i := 0; ctx.Err() == nil; i, due = i+1, time.Now() {
 		if t.Rate > 0 {
 			due = start.Add(time.Duration(float64(i*all+number) / t.Rate * float64(time.Second)))
-			cluster.Sleep(ctx, time.Until(due))
+			testbed.Sleep(ctx, time.Until(due))
 		}
 		m.waiting[worker].Store(due.UnixNano())
 		lease, err := acquire(ctx)
@@ -182,12 +182,12 @@ func (t *task) work(ctx context.Context, locker *redlock.Locker, worker int, sta
 		m.waiting[worker].Store(0)
 		if err != nil {
 			m.count(func() { m.now.Errors["lock: "+kindOf(err)]++ })
-			cluster.Sleep(ctx, 10*time.Millisecond) // errors that come at once are not the load
+			testbed.Sleep(ctx, 10*time.Millisecond) // errors that come at once are not the load
 			continue
 		}
 		locked := time.Now()
 		if t.Hold > 0 {
-			cluster.Sleep(ctx, t.Hold)
+			testbed.Sleep(ctx, t.Hold)
 		}
 		unlocking := time.Now()
 		err = lease.Unlock(ctx)

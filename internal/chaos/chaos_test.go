@@ -17,9 +17,9 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/history"
 	"github.com/quorumlock/quorumlock/internal/inherited"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -28,7 +28,7 @@ import (
 func TestMain(m *testing.M) {
 	inherited.Reset()
 	if len(os.Args) == 2 && os.Args[1] == "worker" {
-		if err := Work(cluster.NewPipe(os.Stdin, os.Stdout)); err != nil {
+		if err := Work(testbed.NewPipe(os.Stdin, os.Stdout)); err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			os.Exit(1)
 		}
@@ -45,7 +45,7 @@ func small(t *testing.T, faults ...string) Config {
 	cfg := Config{
 		Preset: Preset{Name: "test", About: "A small run.", Faults: faults, Duration: 3 * time.Second,
 			Processes: [][]string{{"short", "long", "free", "keep", "set", "slot", "lead"}, {"short", "long", "free", "set", "slot", "lead", "ticket"}}},
-		Nodes: cluster.Spec{Kind: cluster.Embedded, Nodes: 3}, TTL: 500 * ms, Seed: 1,
+		Nodes: testbed.Spec{Kind: testbed.Embedded, Nodes: 3}, TTL: 500 * ms, Seed: 1,
 		Worker:  func() *exec.Cmd { return exec.Command(os.Args[0], "worker") },
 		Command: "redlock chaos test", Notify: func(Event) {},
 	}
@@ -115,18 +115,18 @@ func TestRun(t *testing.T) {
 // faults of two nodes are both recorded. A node that could not be killed is neither dead nor back.
 func TestInjectionsAreRecorded(t *testing.T) {
 	var said []string
-	r := &run{start: time.Now(), nodes: &cluster.Cluster{}, history: &history.History{}, workers: []*cluster.Worker{{Name: "process 1"}},
+	r := &run{start: time.Now(), nodes: &testbed.Bed{}, history: &history.History{}, workers: []*testbed.Worker{{Name: "process 1"}},
 		hitWorkers: map[string]bool{}, faults: map[string]history.Fault{}, Config: Config{Notify: func(e Event) { said = append(said, e.Text) }}}
-	kill, now := cluster.Fault{Kind: cluster.Kill, Target: "client"}, time.Now()
-	r.inject(cluster.Injection{Fault: kill, Client: r.Find(kill).Name, Started: now, Over: now})
+	kill, now := testbed.Fault{Kind: testbed.Kill, Target: "client"}, time.Now()
+	r.inject(testbed.Injection{Fault: kill, Client: r.Find(kill).Name, Started: now, Over: now})
 	if w := r.Find(kill); w != nil || !r.keysLeft {
 		t.Errorf("got client %v, and keys left: %t", w, r.keysLeft)
 	}
-	for _, i := range []cluster.Injection{{Nodes: []int{0}}, {Nodes: []int{1}, Error: "no such container"}, {Nodes: []int{1}, Error: "no such container", Over: now}} {
+	for _, i := range []testbed.Injection{{Nodes: []int{0}}, {Nodes: []int{1}, Error: "no such container"}, {Nodes: []int{1}, Error: "no such container", Over: now}} {
 		i.Started, i.Active = now, now
 		r.inject(i)
 	}
-	f := r.faults[fmt.Sprint(cluster.Fault{}, 0*ms, []int{1}, "")]
+	f := r.faults[fmt.Sprint(testbed.Fault{}, 0*ms, []int{1}, "")]
 	if got := strings.Join(said, "; "); len(r.faults) != 3 || got != ": node 1; no such container" || f.Down || state([]history.Fault{f}, 2, time.Hour).Name != "unclear" {
 		t.Errorf("got %d faults, the last %+v, and events %q", len(r.faults), f, got)
 	}
@@ -136,7 +136,7 @@ func TestInjectionsAreRecorded(t *testing.T) {
 func TestForgottenCaller(t *testing.T) {
 	nodes := redlocktest.Start(t, 1)
 	var sent bytes.Buffer
-	c := &client{worker: &worker{task: task{TTL: ms}, pipe: cluster.NewPipe(nil, &sent), locker: nodes.Locker(redlock.Config{})}, random: rand.New(rand.NewPCG(1, 1))}
+	c := &client{worker: &worker{task: task{TTL: ms}, pipe: testbed.NewPipe(nil, &sent), locker: nodes.Locker(redlock.Config{})}, random: rand.New(rand.NewPCG(1, 1))}
 	for action, key := range map[string]string{"lead": "leader", "keep": "kept-0"} {
 		_, err := nodes.Locker(redlock.Config{}).Lock(t.Context(), key)
 		ctx, end := context.WithCancel(t.Context())
@@ -173,7 +173,7 @@ func TestInterruptedRun(t *testing.T) {
 
 // Every preset can be planned, also for a short run, whatever the seed.
 func TestPresets(t *testing.T) {
-	nodes, err := cluster.Start(t.Context(), cluster.Spec{Kind: cluster.Embedded, Nodes: 11, Proxied: true})
+	nodes, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Embedded, Nodes: 11, Proxied: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -186,7 +186,7 @@ func TestPresets(t *testing.T) {
 			}
 			faults := p.plan(length, seed)
 			_, err := nodes.Plan(faults, length, seed)
-			clocks := p.Name == "clocks" && errors.Is(err, cluster.ErrUnsupported)
+			clocks := p.Name == "clocks" && errors.Is(err, testbed.ErrUnsupported)
 			if err != nil && !clocks || len(faults) == 0 {
 				t.Errorf("%s for %v, seed %d: %d faults, %v", p.Name, length, seed, len(faults), err)
 			}

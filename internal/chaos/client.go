@@ -12,9 +12,9 @@ import (
 	"github.com/redis/go-redis/v9"
 	"golang.org/x/sys/unix"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/history"
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/fencing"
 )
@@ -26,7 +26,7 @@ type task struct {
 	Clients     []string      // names of actions, one for each client
 	FirstClient int           // number of the first of them, over all processes
 	Start       time.Duration // of the run, by sharedClock
-	cluster.Route
+	testbed.Route
 	TTL, MaxTTL time.Duration
 	Deployment  string
 	Plain       bool
@@ -52,14 +52,14 @@ type message struct {
 // worker is one process of clients, which share a locker as the goroutines of a service do.
 type worker struct {
 	task
-	pipe    *cluster.Pipe
+	pipe    *testbed.Pipe
 	locker  *redlock.Locker
 	slots   *redlock.Semaphore
 	storage *redis.Client
 }
 
 // Work does the task that a chaos run sends through pipe, until the run closes it.
-func Work(pipe *cluster.Pipe) (err error) {
+func Work(pipe *testbed.Pipe) (err error) {
 	w := &worker{pipe: pipe}
 	if err := pipe.Receive(&w.task); err != nil {
 		return fmt.Errorf("receive the task: %w", err)
@@ -122,7 +122,7 @@ func sharedClock() time.Duration {
 // longer.
 func watchStalls(ctx context.Context, now func() time.Duration, process int, report func(message)) {
 	for last := now(); ctx.Err() == nil; last = now() {
-		cluster.Sleep(ctx, 50*time.Millisecond)
+		testbed.Sleep(ctx, 50*time.Millisecond)
 		if at := now(); at-last > 200*time.Millisecond {
 			report(message{Stall: &history.Stall{Process: process, Span: history.Span{From: last, Until: at + grace}}})
 		}
@@ -361,4 +361,4 @@ func (c *client) oneOf(keys ...string) string { return keys[c.random.IntN(len(ke
 func (c *client) upTo(d time.Duration) time.Duration { return time.Duration(c.random.Int64N(int64(d))) }
 
 // pause waits for d to 2d, or until ctx ends.
-func (c *client) pause(ctx context.Context, d time.Duration) { cluster.Sleep(ctx, d+c.upTo(d)) }
+func (c *client) pause(ctx context.Context, d time.Duration) { testbed.Sleep(ctx, d+c.upTo(d)) }

@@ -7,10 +7,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/history"
 	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -18,14 +18,14 @@ import (
 
 // firstNodes notes with which nodes the clients begin. It returns the rest of the plan, and how
 // many nodes the smallest list has: while that may lack a majority, clients need not get locks.
-func (r *run) firstNodes(plan []cluster.Injection) (rest []cluster.Injection, fewest int) {
+func (r *run) firstNodes(plan []testbed.Injection) (rest []testbed.Injection, fewest int) {
 	r.addrs = r.nodes.Addrs()
 	fewest = len(r.addrs)
 	for _, i := range plan {
-		if i.Fault.Kind == cluster.Nodes {
+		if i.Fault.Kind == testbed.Nodes {
 			fewest = min(fewest, len(i.Nodes))
 		}
-		if i.Fault.Kind != cluster.Nodes || i.From > 0 {
+		if i.Fault.Kind != testbed.Nodes || i.From > 0 {
 			rest = append(rest, i)
 			continue
 		}
@@ -51,7 +51,7 @@ func (r *run) Change(ctx context.Context, nodes []int) error {
 	t := r.task()
 	t.Next = r.choose(nodes)
 	for {
-		w, err := cluster.StartWorker("operator", r.Worker(), t)
+		w, err := testbed.StartWorker("operator", r.Worker(), t)
 		if err != nil {
 			return err
 		}
@@ -81,7 +81,7 @@ func (r *run) Change(ctx context.Context, nodes []int) error {
 // of the nodes on: it does not follow, and gets no locks.
 func (r *run) excuse() {
 	h := r.history
-	first := slices.IndexFunc(h.Faults, func(f history.Fault) bool { return f.Begin > 0 && strings.HasPrefix(f.Name, string(cluster.Nodes)) })
+	first := slices.IndexFunc(h.Faults, func(f history.Fault) bool { return f.Begin > 0 && strings.HasPrefix(f.Name, string(testbed.Nodes)) })
 	for i := range r.workers {
 		if first >= 0 && r.isOther(i) {
 			f := h.Faults[first]
@@ -111,8 +111,8 @@ func (w *worker) operate(ctx context.Context) error {
 func listed(faults []history.Fault, node int, at time.Duration) bool {
 	in := true
 	for _, f := range faults {
-		if target, changes := strings.CutPrefix(f.Name, string(cluster.Nodes)+" "); changes && f.Begin <= at {
-			next := slices.Contains(cluster.Fault{Kind: cluster.Nodes, Target: target}.Members(), node-1)
+		if target, changes := strings.CutPrefix(f.Name, string(testbed.Nodes)+" "); changes && f.Begin <= at {
+			next := slices.Contains(testbed.Fault{Kind: testbed.Nodes, Target: target}.Members(), node-1)
 			in = next || in && at < f.Ending
 		}
 	}

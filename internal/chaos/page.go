@@ -10,27 +10,27 @@ import (
 	"strings"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/history"
 	"github.com/quorumlock/quorumlock/internal/report"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
 // effects are what faults do to nodes, by the first word of their names.
-var effects = map[cluster.FaultKind]struct {
+var effects = map[testbed.FaultKind]struct {
 	state report.Kind // of the node meanwhile
 	away  bool        // it grants nothing
 	// waits: afterwards, it grants nothing until every lock that it may have lost has expired.
 	waits bool
 }{
-	cluster.Kill:        {report.Kind{Color: report.Dark, Name: "dead"}, true, true},
-	cluster.Pause:       {report.Kind{Color: report.Purple, Name: "hung"}, true, false},
-	cluster.Flush:       {report.Kind{Color: report.Dark, Name: "flushed"}, false, true},
-	cluster.Cut:         {report.Kind{Color: report.Orange, Name: "cut off"}, true, false},
-	cluster.BlackHole:   {report.Kind{Color: report.Orange, Name: "silent"}, true, false},
-	cluster.DropReplies: {report.Kind{Color: report.Sand, Name: "replies lost"}, true, false},
-	cluster.Slow:        {report.Kind{Color: report.Sky, Name: "slow"}, false, false},
-	cluster.ClockStep:   {report.Kind{Color: report.Blue, Name: "clock wrong"}, false, true},
-	cluster.ClockRate:   {report.Kind{Color: report.Blue, Name: "clock wrong"}, false, true},
+	testbed.Kill:        {report.Kind{Color: report.Dark, Name: "dead"}, true, true},
+	testbed.Pause:       {report.Kind{Color: report.Purple, Name: "hung"}, true, false},
+	testbed.Flush:       {report.Kind{Color: report.Dark, Name: "flushed"}, false, true},
+	testbed.Cut:         {report.Kind{Color: report.Orange, Name: "cut off"}, true, false},
+	testbed.BlackHole:   {report.Kind{Color: report.Orange, Name: "silent"}, true, false},
+	testbed.DropReplies: {report.Kind{Color: report.Sand, Name: "replies lost"}, true, false},
+	testbed.Slow:        {report.Kind{Color: report.Sky, Name: "slow"}, false, false},
+	testbed.ClockStep:   {report.Kind{Color: report.Blue, Name: "clock wrong"}, false, true},
+	testbed.ClockRate:   {report.Kind{Color: report.Blue, Name: "clock wrong"}, false, true},
 	// This fault was not begun, or not ended.
 	"failed": {report.Kind{Color: report.Dark, Name: "unclear"}, false, false},
 }
@@ -44,8 +44,8 @@ var (
 
 // faultName names a fault without the nodes or the client that it hits: Target has these. Only a
 // list of nodes, and the operator, are part of the name.
-func faultName(f cluster.Fault) string {
-	if f.Kind == cluster.Nodes || f.Target == "operator" {
+func faultName(f testbed.Fault) string {
+	if f.Kind == testbed.Nodes || f.Target == "operator" {
 		return string(f.Kind) + " " + f.Target
 	}
 	return strings.TrimSpace(string(f.Kind) + " " + f.Value)
@@ -59,7 +59,7 @@ func state(faults []history.Fault, node int, at time.Duration) report.Kind {
 	}
 	for _, f := range faults {
 		kind, _, _ := strings.Cut(f.Name, " ")
-		effect := effects[cluster.FaultKind(kind)]
+		effect := effects[testbed.FaultKind(kind)]
 		switch {
 		case !slices.Contains(f.Nodes, node):
 		case f.Begin <= at && at < f.Ending:

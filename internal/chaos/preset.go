@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
 // Preset is a run with a name.
@@ -15,7 +15,7 @@ type Preset struct {
 	Name      string
 	About     string // a sentence
 	Duration  time.Duration
-	Faults    []string // as cluster.ParseFault reads them
+	Faults    []string // as testbed.ParseFault reads them
 	Sometimes []string // more of them, for a third of all seeds
 	// Random has more faults, chosen at random at random times: at most one of each group at a time.
 	Random    [][]string
@@ -120,9 +120,9 @@ func Find(name string) (Preset, error) {
 }
 
 // plan returns the preset's faults in a run of that length.
-func (p Preset) plan(length time.Duration, seed uint64) (faults []cluster.Fault) {
-	parse := func(text string) cluster.Fault {
-		f, err := cluster.ParseFault(text)
+func (p Preset) plan(length time.Duration, seed uint64) (faults []testbed.Fault) {
+	parse := func(text string) testbed.Fault {
+		f, err := testbed.ParseFault(text)
 		if err != nil {
 			panic(err) // presets are constants
 		}

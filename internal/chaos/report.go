@@ -19,9 +19,9 @@ import (
 
 	"github.com/alicebob/miniredis/v2"
 
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/history"
 	"github.com/quorumlock/quorumlock/internal/report"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
 // Report is what came of a run. Times are nanoseconds since its start.
@@ -114,7 +114,7 @@ func (r *run) report(stopped time.Duration) (*Report, error) {
 		writeFile(r.Dir, "index.html", rep.page(charts).Write),
 		writeFile(r.Dir, "picture.svg", picture.Write),
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), cluster.WorkerTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), testbed.WorkerTimeout)
 	defer cancel()
 	for i, n := range r.nodes.Nodes() {
 		text, err := n.Log(ctx)

@@ -23,20 +23,20 @@ import (
 	"github.com/alicebob/miniredis/v2"
 
 	"github.com/quorumlock/quorumlock/clock"
-	"github.com/quorumlock/quorumlock/internal/cluster"
 	"github.com/quorumlock/quorumlock/internal/history"
+	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
 // Config describes a run. Worker and Notify are required.
 type Config struct {
 	Preset   Preset
-	Faults   []cluster.Fault // besides those of the preset
+	Faults   []testbed.Fault // besides those of the preset
 	Duration time.Duration   // 0: that of the preset
 	Seed     uint64          // of the faults and the nodes that they hit, and of what clients do
 
-	Nodes      cluster.Spec     // to start, or
-	Existing   cluster.Existing // nodes that run already, if it has addresses
+	Nodes      testbed.Spec     // to start, or
+	Existing   testbed.Existing // nodes that run already, if it has addresses
 	MaxTTL     time.Duration    // of nodes that run already: the longest TTL of all clients
 	Deployment string           // of nodes that run already, as in redlock.Config
 
@@ -82,13 +82,13 @@ type run struct {
 	start   time.Time
 	shared  time.Duration // the same by sharedClock
 	prefix  string        // of every key
-	nodes   *cluster.Cluster
+	nodes   *testbed.Bed
 	addrs   []string // of the deployment's nodes, for new clients and operators
-	workers []*cluster.Worker
+	workers []*testbed.Worker
 	working sync.WaitGroup // done when the workers have ended
 	history *history.History
 
-	operator atomic.Pointer[cluster.Worker] // who changes the list of nodes now; nil: nobody
+	operator atomic.Pointer[testbed.Worker] // who changes the list of nodes now; nil: nobody
 
 	mu           sync.Mutex // guards the fields below, and serializes Notify
 	faults       map[string]history.Fault
@@ -110,7 +110,7 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	}
 	r.start, r.shared = time.Now(), sharedClock()
 	r.complete()
-	if r.Plain && slices.ContainsFunc(r.Faults, func(f cluster.Fault) bool { return f.Kind == cluster.Nodes && f.Start > 0 }) {
+	if r.Plain && slices.ContainsFunc(r.Faults, func(f testbed.Fault) bool { return f.Kind == testbed.Nodes && f.Start > 0 }) {
 		return nil, errors.New("in mode plain, nodes have no list that could change")
 	}
 	if r.Plain && slices.ContainsFunc(r.Preset.Processes, func(actions []string) bool { return slices.Equal(actions, []string{"lead"}) }) {
@@ -140,7 +140,7 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	if err := r.startWorkers(ctx, storage.Addr()); err != nil {
 		return nil, err
 	}
-	defer cluster.KillWorkers(r.workers)
+	defer testbed.KillWorkers(r.workers)
 	r.say("%d processes lock for %v; planned faults: %d", len(r.workers), r.Duration, len(plan))
 	r.mu.Lock()
 	r.recent, r.sampled = nil, r.now() // the first sample begins here
@@ -154,7 +154,7 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	})
 	// This process has the proxies, and the nodes in memory: it stalls all.
 	background.Go(func() { watchStalls(injecting, r.now, 0, r.take) })
-	for cluster.Sleep(ctx, 250*time.Millisecond) == nil && !r.sample() {
+	for testbed.Sleep(ctx, 250*time.Millisecond) == nil && !r.sample() {
 	}
 	stopped := r.now()
 	if ctx.Err() != nil {
@@ -164,7 +164,7 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	}
 	r.say("clients stop, and faults end")
 	for _, w := range r.workers {
-		w.Stop(cluster.WorkerTimeout)
+		w.Stop(testbed.WorkerTimeout)
 	}
 	time.Sleep(100 * time.Millisecond) // clients unlock while faults are there
 	heal()
@@ -209,15 +209,15 @@ func (r *run) complete() {
 // wait is for how long a node grants nothing after it may have lost its data.
 func (r *run) wait() time.Duration { return r.MaxTTL + clock.Drift(r.MaxTTL) }
 
-func (r *run) open(ctx context.Context) (*cluster.Cluster, error) {
+func (r *run) open(ctx context.Context) (*testbed.Bed, error) {
 	if len(r.Existing.Addrs) > 0 {
 		r.Existing.Faults = r.Faults
-		return cluster.Attach(ctx, r.Existing)
+		return testbed.Attach(ctx, r.Existing)
 	}
 	// A slow disk is no fault of the run.
 	r.Nodes.Faults, r.Nodes.Args = r.Faults, []string{"--appendfsync", "everysec"}
 	r.say("starting nodes")
-	nodes, err := cluster.Start(ctx, r.Nodes)
+	nodes, err := testbed.Start(ctx, r.Nodes)
 	if err == nil {
 		r.say("%d %s nodes answer", len(nodes.Nodes()), nodes.Kind())
 	}
@@ -241,7 +241,7 @@ func (r *run) firstLock(ctx context.Context) error {
 	}
 	defer locker.Close()
 	if r.nodes.Kind() != "" {
-		if err := cluster.Patiently(ctx, locker.Init); err != nil {
+		if err := testbed.Patiently(ctx, locker.Init); err != nil {
 			return err
 		}
 	}
@@ -264,19 +264,19 @@ func (r *run) startWorkers(ctx context.Context, storage string) (err error) {
 	for i, clients := range r.Preset.Processes {
 		t := r.task()
 		t.Process, t.FirstClient, t.Storage = i+1, client, storage
-		t.Slowed = slices.ContainsFunc(r.Faults, func(f cluster.Fault) bool { return f.Kind == cluster.Slow && f.Target == "client" })
+		t.Slowed = slices.ContainsFunc(r.Faults, func(f testbed.Fault) bool { return f.Kind == testbed.Slow && f.Target == "client" })
 		t.Clients = slices.DeleteFunc(slices.Clone(clients), func(action string) bool {
 			return r.Plain && slices.Contains(fencedActions, action) || r.isOther(i) && !slices.Contains(releasedActions, action)
 		})
 		client += len(t.Clients)
 		tasks = append(tasks, t)
 	}
-	r.workers, err = cluster.StartWorkers(ctx, tasks, func(i int) *exec.Cmd {
+	r.workers, err = testbed.StartWorkers(ctx, tasks, func(i int) *exec.Cmd {
 		if r.isOther(i) {
 			return r.Other()
 		}
 		return r.Worker()
-	}, func(i int, w *cluster.Worker) {
+	}, func(i int, w *testbed.Worker) {
 		r.working.Go(func() { r.listen(w, i+1) })
 	})
 	return err
@@ -289,7 +289,7 @@ func processName(number int) string { return fmt.Sprintf("process %d", number) }
 
 // listen records what a process sends, until it has ended. If a fault has killed it, its clients
 // held their leases until then.
-func (r *run) listen(w *cluster.Worker, process int) {
+func (r *run) listen(w *testbed.Worker, process int) {
 	for m := (message{}); w.Receive(&m) == nil; m = (message{}) {
 		r.take(m)
 	}
@@ -336,7 +336,7 @@ func (r *run) take(m message) {
 
 // Find returns the operator, or a process of clients: one that holds a shared key for long, if it
 // has to hold a lock. Workers of another revision cannot be slow.
-func (r *run) Find(fault cluster.Fault) *cluster.Worker {
+func (r *run) Find(fault testbed.Fault) *testbed.Worker {
 	if fault.Target == "operator" {
 		return r.operator.Load()
 	}
@@ -347,7 +347,7 @@ func (r *run) Find(fault cluster.Fault) *cluster.Worker {
 		for _, a := range r.holding {
 			fits = fits || a.Process == i+1 && (strings.HasPrefix(a.Keys[0], "long") || a.Keys[0] == "leader")
 		}
-		if w := r.workers[i]; fits && !r.hitWorkers[w.Name] && (fault.Kind != cluster.Slow || !r.isOther(i)) {
+		if w := r.workers[i]; fits && !r.hitWorkers[w.Name] && (fault.Kind != testbed.Slow || !r.isOther(i)) {
 			r.hitWorkers[w.Name] = true
 			return w
 		}
@@ -356,7 +356,7 @@ func (r *run) Find(fault cluster.Fault) *cluster.Worker {
 }
 
 // inject records what has become of an injection, and tells of it.
-func (r *run) inject(i cluster.Injection) {
+func (r *run) inject(i testbed.Injection) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if i.Started.IsZero() {
@@ -374,7 +374,7 @@ func (r *run) inject(i cluster.Injection) {
 	}
 	f := r.fault(i)
 	r.faults[fmt.Sprint(i.Fault, i.From, i.Nodes, i.Client)] = f
-	changes := i.Fault.Kind == cluster.Nodes
+	changes := i.Fault.Kind == testbed.Nodes
 	text := faultText(&f)
 	switch {
 	case over && i.Error != "":
@@ -386,7 +386,7 @@ func (r *run) inject(i cluster.Injection) {
 			stall := history.Span{From: f.Begin, Until: f.Recovered + grace}
 			r.history.Stalls = append(r.history.Stalls, history.Stall{Process: f.Process, Span: stall})
 		}
-		if i.Client != "" && i.Fault.Kind == cluster.Kill {
+		if i.Client != "" && i.Fault.Kind == testbed.Kill {
 			r.keysLeft = true // the process stays dead, and its keys expire
 		} else {
 			delete(r.hitWorkers, i.Client)
@@ -402,7 +402,7 @@ func (r *run) inject(i cluster.Injection) {
 }
 
 // fault returns what an injection has done so far.
-func (r *run) fault(i cluster.Injection) history.Fault {
+func (r *run) fault(i testbed.Injection) history.Fault {
 	at := func(t time.Time) time.Duration {
 		if t.IsZero() {
 			return forever
@@ -412,12 +412,12 @@ func (r *run) fault(i cluster.Injection) history.Fault {
 	f := history.Fault{Name: faultName(i.Fault), Begin: at(i.Started), Active: at(i.Active), Ending: at(i.Stopping), Recovered: at(i.Over)}
 	effect := effects[i.Fault.Kind]
 	switch {
-	case i.Fault.Kind == cluster.Nodes: // it takes a while, and is never undone
+	case i.Fault.Kind == testbed.Nodes: // it takes a while, and is never undone
 		f.Active = f.Begin
 		return f
 	case i.Client != "":
 		// Process 0 is the operator.
-		f.Process = 1 + slices.IndexFunc(r.workers, func(w *cluster.Worker) bool { return w.Name == i.Client })
+		f.Process = 1 + slices.IndexFunc(r.workers, func(w *testbed.Worker) bool { return w.Name == i.Client })
 		return f
 	}
 	for _, n := range i.Nodes {

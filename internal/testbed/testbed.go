@@ -1,8 +1,8 @@
-// Package cluster runs independent Redis nodes on this machine and breaks them.
+// Package testbed runs independent Redis nodes on this machine and breaks them.
 // [Start] starts nodes, and [Attach] takes nodes that run already. [ParseFault] reads faults,
-// [Cluster.Plan] chooses the nodes that they hit, and [Cluster.Inject] carries out the plan.
+// [Bed.Plan] chooses the nodes that they hit, and [Bed.Inject] carries out the plan.
 // [StartWorker] starts another process of this program, and exchanges JSON messages with it.
-package cluster
+package testbed
 
 import (
 	"context"
@@ -73,7 +73,7 @@ const (
 	Forget Data = false // nothing
 )
 
-// Spec describes a cluster.
+// Spec describes a Bed.
 type Spec struct {
 	Kind  Kind
 	Nodes int
@@ -88,8 +88,8 @@ type Spec struct {
 	Args []string
 }
 
-// Cluster is a set of independent Redis nodes. It is safe for concurrent use.
-type Cluster struct {
+// Bed is a set of independent Redis nodes. It is safe for concurrent use.
+type Bed struct {
 	kind  Kind // "" when the nodes were running before
 	nodes []*Node
 	dir   string // of Docker and Process nodes
@@ -101,7 +101,7 @@ type Cluster struct {
 
 // Start starts the nodes and returns when all of them answer. If one fails or ctx ends, none is
 // left. It first removes what crashed runs left behind.
-func Start(ctx context.Context, spec Spec) (*Cluster, error) {
+func Start(ctx context.Context, spec Spec) (*Bed, error) {
 	for _, f := range spec.Faults {
 		spec.Proxied = spec.Proxied || f.part() == "link"
 		spec.Clocks = spec.Clocks || f.part() == "clock"
@@ -112,7 +112,7 @@ func Start(ctx context.Context, spec Spec) (*Cluster, error) {
 	if spec.Clocks && spec.Kind != Process {
 		return nil, fmt.Errorf("set clocks of %s nodes: %w: it takes process nodes", spec.Kind, ErrUnsupported)
 	}
-	c := &Cluster{kind: spec.Kind, nodes: make([]*Node, spec.Nodes)}
+	c := &Bed{kind: spec.Kind, nodes: make([]*Node, spec.Nodes)}
 	newBackend, err := c.prepare(ctx, spec)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("start %s nodes: %w", spec.Kind, err), c.Close())
@@ -136,7 +136,7 @@ func Start(ctx context.Context, spec Spec) (*Cluster, error) {
 }
 
 // prepare returns what makes the nodes' backends.
-func (c *Cluster) prepare(ctx context.Context, spec Spec) (newBackend func(port int) (backend, error), err error) {
+func (c *Bed) prepare(ctx context.Context, spec Spec) (newBackend func(port int) (backend, error), err error) {
 	if spec.Kind == Embedded {
 		return func(port int) (backend, error) { return memoryNode{memory.New(localAddr(port))}, nil }, nil
 	}
@@ -158,14 +158,14 @@ func (s Spec) serverArgs() []string {
 }
 
 // Kind is what the nodes run as; "" for attached nodes.
-func (c *Cluster) Kind() Kind { return c.kind }
+func (c *Bed) Kind() Kind { return c.kind }
 
 // Nodes returns the nodes in order.
-func (c *Cluster) Nodes() []*Node { return slices.Clone(c.nodes) }
+func (c *Bed) Nodes() []*Node { return slices.Clone(c.nodes) }
 
 // Addrs returns what redlock.Dial takes: host:port, or for attached nodes URLs, which may contain
 // passwords.
-func (c *Cluster) Addrs() []string {
+func (c *Bed) Addrs() []string {
 	addrs := make([]string, len(c.nodes))
 	for i, n := range c.nodes {
 		addrs[i] = n.url
@@ -175,7 +175,7 @@ func (c *Cluster) Addrs() []string {
 
 // Close removes the nodes and all that they left. Attached nodes go on running. Later calls return
 // the first one's error.
-func (c *Cluster) Close() error {
+func (c *Bed) Close() error {
 	c.closing.Do(func() {
 		var all multierror.Group
 		for _, n := range c.nodes {

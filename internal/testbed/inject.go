@@ -1,4 +1,4 @@
-package cluster
+package testbed
 
 import (
 	"cmp"
@@ -39,7 +39,7 @@ type Injection struct {
 // A node has at most one fault at a time of its server, of its link and of its clock. A repetition
 // is left out when its nodes are not free then, or when it would not be over by the end of the run.
 // A fault hits nodes that are the deployment's then, unless its target is #N.
-func (c *Cluster) Plan(faults []Fault, length time.Duration, seed uint64) ([]Injection, error) {
+func (c *Bed) Plan(faults []Fault, length time.Duration, seed uint64) ([]Injection, error) {
 	var plan []Injection
 	for _, f := range faults {
 		if f.Start >= length {
@@ -79,7 +79,7 @@ func (c *Cluster) Plan(faults []Fault, length time.Duration, seed uint64) ([]Inj
 
 // choose chooses the nodes of one injection among the deployment's members. earlier are the
 // injections that have theirs.
-func (c *Cluster) choose(i *Injection, members []int, random *rand.Rand, earlier []Injection) error {
+func (c *Bed) choose(i *Injection, members []int, random *rand.Rand, earlier []Injection) error {
 	f := i.Fault
 	if f.hitsClient() {
 		return nil
@@ -158,8 +158,8 @@ type Clients interface {
 // is there and begins nothing more. It calls notify at each change of an injection, one call at a
 // time. clients may be nil if no fault hits a client or is of the kind Nodes. The error joins those
 // of the injections.
-func (c *Cluster) Inject(ctx context.Context, plan []Injection, clients Clients, notify func(Injection)) error {
-	run := &injector{cluster: c, plan: plan, clients: clients, notify: notify, began: time.Now()}
+func (c *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, notify func(Injection)) error {
+	run := &injector{bed: c, plan: plan, clients: clients, notify: notify, began: time.Now()}
 	for range plan {
 		run.over = append(run.over, make(chan struct{}))
 	}
@@ -177,7 +177,7 @@ func (c *Cluster) Inject(ctx context.Context, plan []Injection, clients Clients,
 }
 
 type injector struct {
-	cluster *Cluster
+	bed     *Bed
 	plan    []Injection
 	over    []chan struct{} // closed when an injection is over
 	clients Clients
@@ -260,7 +260,7 @@ func (r *injector) actions(ctx context.Context, i *Injection) (all []action, err
 		return []action{{func(context.Context) error { return r.clients.Change(ctx, i.Nodes) }, nil}}, nil
 	}
 	for _, node := range i.Nodes {
-		all = append(all, nodeAction(r.cluster.nodes[node], i.Fault))
+		all = append(all, nodeAction(r.bed.nodes[node], i.Fault))
 	}
 	if len(all) > 0 {
 		return all, nil

@@ -1,4 +1,4 @@
-package cluster
+package testbed
 
 import (
 	"context"
@@ -23,7 +23,7 @@ type Route struct {
 }
 
 // Route returns how clients reach the nodes, also while their links have faults.
-func (c *Cluster) Route() Route {
+func (c *Bed) Route() Route {
 	r := Route{Addrs: c.Addrs(), Names: map[string]string{}}
 	for _, n := range c.nodes {
 		if n.foreign && n.Link != nil {

@@ -1,4 +1,4 @@
-package cluster
+package testbed
 
 import (
 	"cmp"
@@ -32,8 +32,8 @@ type Existing struct {
 }
 
 // Attach returns nodes that run already, so that they can be faulted. It never deletes their data.
-func Attach(ctx context.Context, nodes Existing) (_ *Cluster, err error) {
-	c := &Cluster{}
+func Attach(ctx context.Context, nodes Existing) (_ *Bed, err error) {
+	c := &Bed{}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, c.Close())
@@ -63,7 +63,7 @@ func Attach(ctx context.Context, nodes Existing) (_ *Cluster, err error) {
 
 // Complete returns an error if a user has given other addresses than those of the nodes that
 // clients use: no fault would hit the others, and keys would stay there.
-func (c *Cluster) Complete(used redlock.Health) error {
+func (c *Bed) Complete(used redlock.Health) error {
 	var addrs []string
 	for _, n := range used.Nodes {
 		addrs = append(addrs, n.Addr)

@@ -1,4 +1,4 @@
-package cluster
+package testbed
 
 import (
 	"bufio"
@@ -49,7 +49,7 @@ func TestMain(m *testing.M) {
 
 // start starts nodes for one test. Without the kind of node that it needs, the test is skipped, or
 // fails in CI.
-func start(t *testing.T, spec Spec) *Cluster {
+func start(t *testing.T, spec Spec) *Bed {
 	t.Helper()
 	c, err := Start(t.Context(), spec)
 	if errors.Is(err, ErrMissing) && os.Getenv("CI") == "" {

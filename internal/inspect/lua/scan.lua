@@ -1,0 +1,44 @@
+-- scan: looks at one page of SCAN, and replies the locks among its keys. It changes nothing.
+--
+-- ARGV   the cursor; how many keys a page has; what the names of locks begin with; the restart
+--        wait in ms
+--
+-- Replies {cursor, count, unreadable, key, value, left, ...}: the next cursor; how many keys it has
+-- looked at; a key that the Redis user may not read, or ''; and then each lock, with the ms that it
+-- has left. The value is '' unless it is ours or a UUID: those of other programs may be secret.
+local prefix, within = ARGV[3], tonumber(ARGV[4])
+local slot_prefix = 'quorumlock:slot:{' .. prefix
+
+-- wanted reports whether a key is a caller's or a slot of a semaphore, and has the prefix.
+local function wanted(key)
+  if string.sub(key, 1, 11) == 'quorumlock:' then
+    return string.sub(key, 1, #slot_prefix) == slot_prefix
+  end
+  return key ~= '' and string.sub(key, 1, #prefix) == prefix
+end
+
+local page = redis.call('SCAN', ARGV[1], 'COUNT', ARGV[2], 'TYPE', 'string')
+local reply = {page[1], #page[2], ''}
+
+local function look_at(key)
+  -- PTTL comes first: it does not count as a use of the key, by which a cache decides what to evict.
+  local left = redis.pcall('PTTL', key)
+  if type(left) == 'number' and left < 0 then
+    return
+  end
+  local value = type(left) == 'number' and beginning(key)
+  if type(value) ~= 'string' then
+    reply[3] = key
+  elseif is_lock(value, left, within) then
+    reply[#reply + 1] = key
+    reply[#reply + 1] = (is_ours(value) or is_uuid(value)) and value or ''
+    reply[#reply + 1] = left
+  end
+end
+
+for _, key in ipairs(page[2]) do
+  if wanted(key) then
+    look_at(key)
+  end
+end
+return reply

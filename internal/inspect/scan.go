@@ -1,0 +1,74 @@
+package inspect
+
+import (
+	"context"
+	_ "embed" // for the scripts
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+var (
+	//go:embed lua/locks.lua
+	locksSource string
+	//go:embed lua/scan.lua
+	scanSource string
+
+	scanScript = redis.NewScript(locksSource + scanSource)
+)
+
+// scanPage is how many keys one call of the script looks at. The server answers nobody else for 1
+// or 2 ms.
+const scanPage = 500
+
+// scanned is a lock on one node.
+type scanned struct {
+	Key string
+	// Value is empty if another program has stored it, unless it is a UUID: the owners of revision
+	// b3b8feb are UUIDs of version 4. Such a value may still be another program's secret.
+	Value protocol.Value
+	Left  time.Duration // until the key expires
+}
+
+// scan returns the locks on the server behind client whose names begin with prefix, sorted by their
+// keys: those of callers, and slots of semaphores. The server leaves out all other keys, so the
+// memory that scan needs follows the locks.
+//
+// lua/locks.lua says what a lock is; within is the restart wait. unreadable is one key with the
+// prefix that the Redis user may not read, or "". Unless progress is nil, scan tells it after each
+// page how many keys it has looked at so far.
+func scan(ctx context.Context, client *redis.Client, prefix string, within time.Duration, progress func(keys int)) (found []scanned, unreadable string, err error) {
+	looked := 0
+	for cursor, more := "0", true; more; more = cursor != "0" {
+		reply, err := scanScript.Run(ctx, client, nil, cursor, scanPage, prefix, within.Milliseconds()).Slice()
+		if err != nil {
+			return nil, "", err
+		}
+		if len(reply) == 0 || len(reply)%3 != 0 {
+			return nil, "", fmt.Errorf("unexpected reply to a script: %d values", len(reply))
+		}
+		cursor, _ = reply[0].(string)
+		count, _ := reply[1].(int64)
+		if key, _ := reply[2].(string); key != "" {
+			unreadable = key
+		}
+		for lock := range slices.Chunk(reply[3:], 3) {
+			key, _ := lock[0].(string)
+			value, _ := lock[1].(string)
+			left, _ := lock[2].(int64)
+			found = append(found, scanned{key, protocol.Value(value), time.Duration(left) * time.Millisecond})
+		}
+		looked += int(count)
+		if progress != nil {
+			progress(looked)
+		}
+	}
+	// SCAN may return a key twice.
+	slices.SortFunc(found, func(a, b scanned) int { return strings.Compare(a.Key, b.Key) })
+	return slices.CompactFunc(found, func(a, b scanned) bool { return a.Key == b.Key }), unreadable, nil
+}

@@ -46,10 +46,14 @@ func (n *Node) answerInfo(c *server.Peer) {
 		return
 	}
 	id := sha(fmt.Sprint(n.Name, n.runs))
+	saves := "1"
+	if n.unsaved {
+		saves = "0"
+	}
 	// What the library's scripts look for comes first, because Lua searches from the beginning.
 	fields := [][2]string{
 		{"role", "master"}, {"maxmemory", "0"}, {"maxmemory_policy", "noeviction"}, {"evicted_keys", "0"}, {"redis_version", "7.0.15"},
-		{"connected_slaves", "0"}, {"run_id", id}, {"master_replid", id}, {"master_replid2", strings.Repeat("0", 40)}, {"aof_enabled", "1"},
+		{"connected_slaves", "0"}, {"run_id", id}, {"master_replid", id}, {"master_replid2", strings.Repeat("0", 40)}, {"aof_enabled", saves},
 		{"tcp_port", "6379"}, {"redis_mode", "standalone"}, {"uptime_in_seconds", fmt.Sprint(int(time.Since(n.since).Seconds()))}, {"loading", "0"},
 	}
 	for name, value := range n.info {

@@ -58,3 +58,68 @@ func TestClock(t *testing.T) {
 		wantLeft(time.Second)
 	})
 }
+
+// A node whose append-only file was off comes back with the data from before, whose TTLs have run.
+func TestStopSaving(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := memory.New("10.0.0.1:6379")
+		defer n.Close()
+		c := redis.NewClient(&redis.Options{Addr: n.Name, Dialer: n.Connect})
+		defer c.Close()
+		ctx := t.Context()
+		want := func(appendonly, enabled, value string) {
+			t.Helper()
+			if got := c.ConfigGet(ctx, "*append*").Val(); got["appendonly"] != appendonly || got["appendfsync"] != "always" {
+				t.Errorf("got %v, want appendonly %s", got, appendonly)
+			}
+			if got := c.InfoMap(ctx).Item("Server", "aof_enabled"); got != enabled {
+				t.Errorf("got aof_enabled:%s, want %s", got, enabled)
+			}
+			if got := c.Get(ctx, "k").Val(); got != value {
+				t.Errorf("got the value %q, want %q", got, value)
+			}
+		}
+		c.Set(ctx, "k", "old", 10*time.Second)
+		n.StopSaving()
+		c.Set(ctx, "k", "new", time.Hour)
+		c.Set(ctx, "later", "new", 0)
+		n.StopSaving() // changes nothing
+		want("no", "0", "new")
+		time.Sleep(3 * time.Second)
+		n.Restart(false)
+		want("yes", "1", "old")
+		if left := c.PTTL(ctx, "k").Val(); left != 7*time.Second || n.Exists("later") {
+			t.Errorf("got %v left and the keys %q, want 7s and one key", left, n.Keys())
+		}
+
+		n.StopSaving()
+		c.Set(ctx, "k", "new", 0)
+		n.StartSaving()
+		n.Restart(false)
+		want("yes", "1", "new")
+	})
+}
+
+// A node with a full memory adds data only for scripts that have deleted something.
+func TestFull(t *testing.T) {
+	n := memory.New("10.0.0.1:6379")
+	defer n.Close()
+	c := redis.NewClient(&redis.Options{Addr: n.Name, Dialer: n.Connect})
+	defer c.Close()
+	const set = "redis.call('SET', 'k', 1) return 1"
+	for _, step := range []struct {
+		full, refused bool
+		args          []any
+	}{
+		{true, true, []any{"SET", "k", 1}},
+		{true, false, []any{"DEL", "k"}},
+		{true, false, []any{"EVAL", "redis.call('DEL', 'none') " + set, 0}},
+		{true, true, []any{"EVAL", "redis.call('GET', 'k') " + set, 0}},
+		{false, false, []any{"EVAL", set, 0}},
+	} {
+		n.SetFull(step.full)
+		if err := c.Do(t.Context(), step.args...).Err(); redis.IsOOMError(err) != step.refused || err != nil && !step.refused {
+			t.Errorf("%+v: got %v", step, err)
+		}
+	}
+}

@@ -318,16 +318,13 @@ func (c *client) once(ctx context.Context, p *process, l *redlock.Locker) {
 	})
 }
 
-// strangersTTL is the MaxTTL of the stranger.
-func (w *world) strangersTTL() time.Duration { return w.maxTTL + time.Second }
-
-// stranger is a client with another MaxTTL, which the nodes refuse.
+// stranger is a client whose MaxTTL is shorter than that of any list, so that the nodes refuse it.
 func (w *world) stranger(ctx context.Context, r *rand.Rand) {
-	p := w.open(0, redlock.Config{MaxTTL: w.strangersTTL(), NodeTimeout: timeout}, r)
+	p := w.open(0, redlock.Config{MaxTTL: w.maxTTL * 2 / 5, NodeTimeout: timeout}, r)
 	defer p.close()
 	for pause(ctx, exponential(r, 5*time.Second)) {
 		if lease, err := p.locker.TryLock(ctx, keys[0]); err == nil {
-			w.broken("a client with another MaxTTL is refused: it got a lease, with %v left", lease.Left())
+			w.broken("a client with a shorter MaxTTL is refused: it got a lease, with %v left", lease.Left())
 		}
 	}
 }

@@ -345,7 +345,7 @@ func (w *world) changeNodes(ctx context.Context, r *rand.Rand) {
 // endChange lets an operator change the list once more on healthy nodes, which must succeed,
 // whatever others have left.
 func (w *world) endChange(r *rand.Rand) {
-	limit := 10 * w.strangersTTL()
+	limit := 15 * w.maxTTL
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	for {

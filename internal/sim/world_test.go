@@ -266,8 +266,8 @@ func (w *world) storm(number uint64) {
 		w.endChange(r)
 		defer w.stopOthers()()
 	}
-	// Nodes that restarted grant nothing yet: they also allow for locks with the stranger's MaxTTL.
-	time.Sleep(time.Duration((1+2*drift)*float64(w.strangersTTL())) + settled)
+	// Nodes that restarted grant nothing yet.
+	time.Sleep(time.Duration((1+2*drift)*float64(w.maxTTL)) + time.Second + settled)
 	w.lockOnce(idle)
 	storm.Ending, storm.Recovered = w.now(), w.now()
 	w.history.Faults = append(w.history.Faults, storm)

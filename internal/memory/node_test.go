@@ -123,3 +123,27 @@ func TestFull(t *testing.T) {
 		}
 	}
 }
+
+// string.match finds what it does in Redis, also when it is asked again.
+func TestMatch(t *testing.T) {
+	n := memory.New("10.0.0.1:6379")
+	defer n.Close()
+	c := redis.NewClient(&redis.Options{Addr: n.Name, Dialer: n.Connect})
+	defer c.Close()
+	for _, test := range []struct{ text, pattern, want string }{
+		{"a:1 b:2 b:3", "b:(%d) (%a)", "2,b"},
+		{"b:x b:3", "b:(%d)", "3"},
+		{"a ab", "ab?", "a"},
+		{"xab", "^ab", ""},
+		{"xab", "a(b)()", "b,4"},
+		{"xab", "c", ""},
+		{"", "", ""},
+	} {
+		for range 2 {
+			got, err := c.Eval(t.Context(), "return table.concat({string.match(ARGV[1], ARGV[2])}, ',')", nil, test.text, test.pattern).Text()
+			if got != test.want || err != nil {
+				t.Errorf("%+v: got %q, %v", test, got, err)
+			}
+		}
+	}
+}

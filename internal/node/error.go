@@ -4,13 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"os"
 	"regexp"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -58,8 +56,8 @@ var (
 )
 
 // scriptPosition is what Redis puts before the error of a script's command (version 6.2), or behind
-// it.
-var scriptPosition = regexp.MustCompile(`^ERR Error running script \(call to \w+\): (@user_script: ?\d+: )*-?| script: \w{40}, on @user_script:\d+\.$`)
+// it. Valkey 9.1 leaves out the script's hash.
+var scriptPosition = regexp.MustCompile(`^ERR Error running script \(call to \w+\): (@user_script: ?\d+: )*-?| script: (\w{40}, )?on @user_script:\d+\.$`)
 
 // Explain turns an error of go-redis into an [*Error]; timeout is the bound that the exchange had.
 func Explain(err error, timeout time.Duration) *Error {
@@ -79,7 +77,7 @@ func Explain(err error, timeout time.Duration) *Error {
 		return &Error{text: fmt.Sprintf("no answer within %v", timeout), cause: os.ErrDeadlineExceeded, unavailable: true}
 	case errors.Is(err, context.Canceled), errors.Is(err, redis.ErrClosed):
 		return &Error{text: "client closed", cause: net.ErrClosed, unavailable: true}
-	case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
+	case hungUp(err):
 		return &Error{text: "connection closed by the node", cause: err, unavailable: true}
 	case errors.As(err, &network):
 		// The caller puts the address in front.

@@ -197,6 +197,7 @@ func TestExplainScriptErrors(t *testing.T) {
 		{"Redis 7.2", "ERR ACL failure in script: No permissions to access a channel" + behind, "ERR ACL failure in script: No permissions to access a channel" + advice, true},
 		{"Redis 6.2", before + "WRONGTYPE Operation against a key", "WRONGTYPE Operation against a key", true},
 		{"Redis 7.0", "WRONGTYPE Operation against a key" + behind, "WRONGTYPE Operation against a key", true},
+		{"Valkey 9.1", "OOM command not allowed script: on @user_script:12.", "OOM command not allowed", false},
 		{"Redis 6.2", before + "@user_script: 1: -OOM command not allowed", "OOM command not allowed", false},
 		{"Redis 7.0", "OOM command not allowed" + behind, "OOM command not allowed", false},
 	} {

@@ -1,0 +1,41 @@
+package node
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"io"
+	"net"
+	"syscall"
+)
+
+var errProxy = &Error{
+	text:      "a proxy that hangs up at HELLO, as twemproxy does, cannot be a node: give the addresses of the Redis servers behind it",
+	Permanent: true, unavailable: true,
+}
+
+// hangsUpAtHello reports whether the other side answers PING, and then closes the same connection
+// at HELLO. Redis answers both or neither, be it with an error. So a port for TLS, a server that
+// restarts and a gateway whose server is down do not look like that.
+//
+// It sends no credentials, closes the connection, and returns when ctx ends at the latest.
+func hangsUpAtHello(ctx context.Context, c net.Conn) bool {
+	defer c.Close()
+	defer context.AfterFunc(ctx, func() { _ = c.Close() })()
+	replies := bufio.NewReader(c)
+	ask := func(command string) error {
+		if _, err := io.WriteString(c, command); err != nil {
+			return err
+		}
+		_, err := replies.ReadSlice('\n')
+		return err
+	}
+	const ping, hello = "*1\r\n$4\r\nping\r\n", "*2\r\n$5\r\nhello\r\n$1\r\n2\r\n"
+	// PING is sent twice: a server with too many clients writes one line before it hangs up.
+	return ask(ping) == nil && ask(ping) == nil && hungUp(ask(hello))
+}
+
+// hungUp reports whether err says that the other side has closed the connection.
+func hungUp(err error) bool {
+	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
+}

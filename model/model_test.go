@@ -65,6 +65,19 @@ var searches = []struct {
 	{"rounds", "VARIANT=NO_DEADLINE", refuted, 0, "a grant needs a deadline"},
 	{"rounds", "VARIANT=CANARY", reached, 0, "the model does give the key to one caller after the other"},
 
+	// The vote of a node that has lost its data since (R2, R6).
+	{"votes", "", holds, 5_000, "a node that votes, loses its data and gives the key back makes no second holder"},
+	{"votes", "VARIANT=NO_CONFIRM", refuted, 0, "the votes of a slow round must be confirmed"},
+	{"votes", "VARIANT=AT_ONCE", refuted, 0, "a lease with a short TTL may not get its key back at once"},
+	{"votes", "VARIANT=LATE_GRANTER", refuted, 0, "only votes from before the confirmation count"},
+	{"votes", "VARIANT=CANARY", reached, 0, "the model does give the key back"},
+
+	// Empty nodes, and clients that were given different numbers of them (R10).
+	{"setup", "", holds, 60_000, "they never become two deployments"},
+	{"setup", "VARIANT=ONE_PHASE", refuted, 0, "a node may not vote as soon as it is set up"},
+	{"setup", "VARIANT=MAJORITY", refuted, 0, "all nodes must have the same settings first"},
+	{"setup", "VARIANT=CANARY", reached, 0, "the model does set up the nodes"},
+
 	// Several keys (LockAll).
 	{"sets", "N=2 REPEATS=1", holds, 480_000, "fences of sets are unique and rising"},
 	{"sets", "N=3 SAME=1 TIMELY=1 FRESH=0 LIMIT=0", holds, 110_000, "two sets that share a key are never held together"},

@@ -271,7 +271,6 @@ func TestSettingsMustAgree(t *testing.T) {
 		first, then redlock.Config
 		want        string
 	}{
-		{"a larger MaxTTL", redlock.Config{}, redlock.Config{MaxTTL: 5 * time.Minute}, "set up for MaxTTL 30s, and this client has 5m0s"},
 		{"a smaller MaxTTL", redlock.Config{MaxTTL: 5 * time.Minute}, redlock.Config{}, "set up for MaxTTL 5m0s, and this client has 30s"},
 		{"another Deployment", redlock.Config{Deployment: "a"}, redlock.Config{Deployment: "b"}, `set up for Deployment "a", and this client has "b"`},
 	} {

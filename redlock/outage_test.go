@@ -81,7 +81,8 @@ func TestCheckAgreesWithTryLock(t *testing.T) {
 		}{
 			{"new nodes", func() {}, redlock.Config{}, false},
 			{"marked as new", func() { nodes.Locker(redlock.Config{Logger: silent}) }, redlock.Config{}, true},
-			{"another MaxTTL", func() {}, redlock.Config{MaxTTL: time.Minute}, false},
+			{"a longer MaxTTL", func() {}, redlock.Config{MaxTTL: time.Minute, TTL: time.Minute}, true},
+			{"a shorter MaxTTL", func() {}, redlock.Config{MaxTTL: time.Second}, false},
 			{"one node without its data", func() { nodes.Forget(0) }, redlock.Config{}, true},
 			{"two nodes without their data", func() { nodes.Forget(1) }, redlock.Config{}, false},
 			{"their waits are over", func() { time.Sleep(37 * time.Second) }, redlock.Config{}, true},

@@ -38,7 +38,7 @@ type Listed struct {
 // Nodes returns the list that the nodes have.
 func (d *Deployment) Nodes(ctx context.Context) Listed {
 	m, all := d.group.Check(ctx)
-	l := Listed{Status: d.status(m, all), Number: m.Number, Complete: true, MaxTTL: ms(cmp.Or(m.MaxTTL, d.cfg.Settings.MaxTTL)), Deployment: m.Settings(d.cfg.Settings).Deployment}
+	l := Listed{Status: d.status(m, all), Number: m.Number, Complete: true, MaxTTL: ms(m.MaxTTL), Deployment: m.Settings().Deployment}
 	if m.List != nil && m.List.Next != nil {
 		l.Complete, l.Old, l.Next = false, (&node.List{Nodes: m.List.Nodes}).Addrs(), m.List.Addrs()
 	}
@@ -148,7 +148,7 @@ func (d *operator) change(ctx context.Context, lease *redlock.Lease) (err error)
 					return err
 				}
 			}
-			present := m.Settings(d.cfg.Settings)
+			present := m.Settings()
 			next := node.Settings{MaxTTL: cmp.Or(d.next.MaxTTL, present.MaxTTL), Deployment: cmp.Or(d.next.Deployment, present.Deployment)}
 			if next.Deployment == NoName {
 				next.Deployment = ""

@@ -24,8 +24,11 @@ import (
 // ChangeKey is the key that an operator locks. Its fences are the numbers of lists.
 const ChangeKey = Prefix + "change/"
 
-// Outdated is what a client logs if it was given other nodes than the list has.
-const Outdated = "redlock: the addresses of this client are out of date"
+// What a client logs if it was given other nodes than the list has, or a shorter MaxTTL.
+const (
+	Outdated    = "redlock: the addresses of this client are out of date"
+	ShortMaxTTL = "redlock: raise the MaxTTL of this client to that of the nodes"
+)
 
 // limitPrefix begins the names of keys that have the limit of a semaphore.
 const limitPrefix = Prefix + "slots:"
@@ -180,7 +183,7 @@ func (g *Group) SpreadIn(ctx context.Context) (left time.Duration) {
 		if m.List.Next == nil { // another operator has ended the change
 			return 0
 		}
-		waits := slices.Repeat([]time.Duration{restartWait(g.maxTTL())}, len(m.Nodes))
+		waits := slices.Repeat([]time.Duration{RestartWait(g.maxTTL())}, len(m.Nodes))
 		now := quorum.Set(0)
 		for _, h := range all {
 			if i := h.Node.Index; h.Info.list.same(m.List) {
@@ -245,7 +248,7 @@ func (g *Group) Carry(ctx context.Context) (why string) {
 			case !next.Won(now[l].nodes): // others who try to get the key have it there for a moment
 				why = fmt.Sprintf("%q is held, and too few of the next nodes have its key yet", l.key)
 			}
-		case l.owner.OwnerID() != "" && at.left <= restartWait(g.maxTTL()):
+		case l.owner.OwnerID() != "" && at.left <= RestartWait(g.maxTTL()):
 			why = fmt.Sprintf("%q is held by a client that does not follow: upgrade it, or stop it", l.key)
 		}
 	}

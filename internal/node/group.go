@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -23,33 +24,33 @@ type Group struct {
 	given      []*redis.Options
 	Members    atomic.Pointer[Members] // the present ones; only the Group stores them
 	background sync.WaitGroup          // goroutines for which Close waits
-	// verdictsKnown is closed when it is known which nodes may vote, as far as they answer.
-	verdictsKnown chan struct{}
 	// lastPause has one value: the last pause of this machine. A node takes it out while it finds out
 	// whether there was another one. A mutex would not do: time does not go on in a testing/synctest
 	// bubble while a goroutine waits for one.
 	lastPause chan pause
 
 	mu        sync.Mutex
-	views     []view        // guarded by mu; by index; a node that is down keeps its last one
-	heard     quorum.Set    // guarded by mu; nodes that have answered, or could not
-	settled   bool          // guarded by mu; verdictsKnown is closed
-	told      bool          // guarded by mu; the logger knows that the client was given other nodes
-	closed    bool          // guarded by mu
-	leaving   []*Node       // guarded by mu; they are no members any more, and are to be closed
-	confirmed clock.Instant // guarded by mu; when a node of this deployment has answered last
-	proposed  *List         // guarded by mu; the list of an operator, if this client is one
-	idleTimer *time.Timer   // guarded by mu; calls askIdle
+	views     []view          // guarded by mu; by index; a node that is down keeps its last one
+	heard     quorum.Set      // guarded by mu; nodes that have answered, or could not
+	settled   bool            // guarded by mu; it is known which nodes may vote
+	news      chan struct{}   // guarded by mu; closed when a node answers or fails; nil: nobody waits
+	unsaved   unsaved         // guarded by mu; all that the nodes have told
+	warned    map[string]bool // guarded by mu; what the logger was told about this client's settings
+	closed    bool            // guarded by mu
+	leaving   []*Node         // guarded by mu; they are no members any more, and are to be closed
+	confirmed clock.Instant   // guarded by mu; when a node of this deployment has answered last
+	proposed  *List           // guarded by mu; the list of an operator, if this client is one
+	idleTimer *time.Timer     // guarded by mu; calls askIdle
 }
 
 // Open returns a Group that begins with the nodes that options lead to. It does not connect yet.
 func Open(options []*redis.Options, cfg Config) *Group {
-	g := &Group{given: options, lastPause: make(chan pause, 1), verdictsKnown: make(chan struct{})}
+	g := &Group{given: options, lastPause: make(chan pause, 1), warned: make(map[string]bool)}
 	g.lastPause <- pause{}
 	g.background.Add(1) // until Close: Wait must not meet the first goroutine
 	cfg.group = g
 	g.cfg = cfg
-	m := &Members{Rule: quorum.Majority(len(options)), stored: cfg.Settings}
+	m := &Members{Rule: quorum.Majority(len(options)), MaxTTL: cfg.Settings.MaxTTL, stored: cfg.Settings}
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, o := range options {
@@ -123,6 +124,7 @@ func (g *Group) setInfo(n *Node, info Info, sent clock.Instant) {
 		g.views[n.Index].info, g.views[n.Index].at = info, sent
 		if g.Members.Load().List.otherDeployment(info) == nil {
 			g.confirmed = sent
+			g.unsaved = g.unsaved.learn(info)
 		}
 		g.heard = g.heard.With(n.Index)
 	})
@@ -133,16 +135,19 @@ func (g *Group) setInfo(n *Node, info Info, sent clock.Instant) {
 func (g *Group) reconsider(change func()) {
 	g.mu.Lock()
 	change()
-	m, before := g.newestMembers(), g.Members.Load()
+	m, before := g.followMaxTTL(g.newestMembers()), g.Members.Load()
 	g.refresh(m)
 	verdicts, settled := judge(g.views, m, g.cfg.Settings)
 	g.Members.Store(m)
+	g.spreadUnsaved(m, verdicts)
 	for i, v := range verdicts {
 		// In this mode, nodes remember nothing.
 		if g.cfg.Plain && v.refusal != nil && !v.refusal.wrongServer() {
 			v = verdict{}
 		}
-		m.Nodes[i].verdict.Store(&v)
+		if last := m.Nodes[i].verdict.Swap(&v); v.update.Unsaved != "" && last.update.Unsaved == "" {
+			m.Nodes[i].askInfo() // also in a process that sends nothing else
+		}
 	}
 	for _, n := range g.leaving { // now that nobody begins a request to them
 		g.background.Go(func() { _ = n.Close(context.Background(), nil) })
@@ -153,14 +158,68 @@ func (g *Group) reconsider(change func()) {
 	}
 	g.settle(settled)
 	given := quorum.All(len(g.given))
-	news := !g.told && m.List != nil && m.List.Next == nil && m.Rule.Members() != given && given&^g.heard == 0
-	g.told = g.told || news
-	g.mu.Unlock() // a logger may block
-	if news {
-		g.cfg.Logger.Warn(Outdated, "nodes", m.List.String())
+	if m.List != nil && m.List.Next == nil && m.Rule.Members() != given && given&^g.heard == 0 {
+		g.warnOnce(Outdated, "nodes", m.List.String())
 	}
+	if own := g.cfg.Settings.MaxTTL; own < m.Settings().MaxTTL {
+		g.warnOnce(ShortMaxTTL, "own", own, "nodes", m.Settings().MaxTTL)
+	}
+	g.mu.Unlock()
 	if m != before && g.cfg.Listener != nil {
 		g.cfg.Listener.Changed()
+	}
+}
+
+// warnOnce logs a message, unless it was logged before. Callers hold mu.
+func (g *Group) warnOnce(message string, args ...any) {
+	if !g.warned[message] {
+		g.warned[message] = true
+		g.cfg.Logger.Warn(message, args...)
+	}
+}
+
+// followMaxTTL returns m with the MaxTTL in the meta keys of its nodes, if its list does not say
+// one. Should they differ, leases get the shortest one, and restart waits the longest. Callers hold
+// mu.
+func (g *Group) followMaxTTL(m *Members) *Members {
+	if g.cfg.Plain || m.List != nil && len(m.List.Settings) > 0 {
+		return m
+	}
+	var all []time.Duration
+	for _, n := range m.Voters {
+		if i := g.views[n.Index].info; i.Meta != "" && i.list.same(m.List) && i.unfit() == nil && i.differs(g.cfg.Settings) == nil {
+			all = append(all, i.Settings.MaxTTL)
+		}
+	}
+	if all == nil || slices.Min(all) == m.MaxTTL && slices.Max(all) == m.stored.MaxTTL {
+		return m
+	}
+	next := *m
+	next.MaxTTL, next.stored.MaxTTL = slices.Min(all), slices.Max(all)
+	return &next
+}
+
+// spreadUnsaved adds to the verdicts that nodes store which of them have run without their
+// append-only file, and that a node with a void mark has no vote. Callers hold mu.
+func (g *Group) spreadUnsaved(m *Members, verdicts []verdict) {
+	if g.cfg.Plain {
+		return
+	}
+	if m.List != nil {
+		maps.DeleteFunc(g.unsaved, func(id string, _ int64) bool { return !m.List.has(id) })
+	}
+	for _, n := range m.Voters {
+		info, v := g.views[n.Index].info, &verdicts[n.Index]
+		if v.refusal != nil || info.Meta == "" || info.cannotVote() != nil || info.list.number() > m.Number {
+			continue
+		}
+		void := g.unsaved.voids(info)
+		if void {
+			v.refusal = errUnsaved
+		}
+		if void || !maps.Equal(info.unsaved, g.unsaved) {
+			v.update.Unsaved = g.unsaved.String()
+		}
 	}
 }
 
@@ -195,7 +254,7 @@ func (g *Group) refresh(m *Members) {
 }
 
 // fresh returns for how long an answer confirms the list.
-func (g *Group) fresh(m *Members) time.Duration { return cmp.Or(m.MaxTTL, g.cfg.Settings.MaxTTL) / 2 }
+func (g *Group) fresh(m *Members) time.Duration { return m.MaxTTL / 2 }
 
 // askIdle reads the info of nodes again to which this process has sent nothing for a while.
 // Otherwise a process that locks once an hour would not notice a change of the nodes before the old
@@ -234,7 +293,10 @@ func (g *Group) newestMembers() *Members {
 	if list == nil || g.closed || g.cfg.Plain {
 		return m
 	}
-	next := &Members{List: list, Nodes: slices.Clone(m.Nodes), Number: list.Number, MaxTTL: list.MaxTTL(), stored: list.stored(g.cfg.Settings)}
+	next := &Members{List: list, Nodes: slices.Clone(m.Nodes), Number: list.Number, MaxTTL: cmp.Or(list.MaxTTL(), m.MaxTTL)}
+	own := g.cfg.Settings
+	own.MaxTTL = m.stored.MaxTTL
+	next.stored = list.stored(own)
 	g.assign(next)
 	next.Rule = quorum.Majorities(next.halves[0], next.halves[1])
 	for i, n := range next.Nodes {
@@ -342,24 +404,24 @@ func (g *Group) failed(node int) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.heard = g.heard.With(node)
+	g.views[node].failedAt = clock.Now()
 	g.settle(false)
 }
 
-// settle notes whether it is known which nodes may vote. Callers hold mu.
+// settle notes whether it is known which nodes may vote, and wakes those that await news. Callers
+// hold mu.
 func (g *Group) settle(settled bool) {
-	if !g.settled && (settled || g.Members.Load().Rule.Members()&^g.heard == 0) {
-		g.settled = true
-		close(g.verdictsKnown)
+	g.settled = g.settled || settled || g.Members.Load().Rule.Members()&^g.heard == 0
+	if g.news != nil {
+		close(g.news)
+		g.news = nil
 	}
 }
 
 // awaitVerdicts waits until it is known which nodes may vote, for at most timeout. Only the first
 // grants of a locker wait. That costs no time: they need the grants of the same nodes.
 func (g *Group) awaitVerdicts(timeout time.Duration) {
-	select {
-	case <-g.verdictsKnown:
-	case <-time.After(timeout):
-	}
+	g.await(timeout, func() bool { return g.settled })
 }
 
 // toStore returns what a node has to store. A list is given to a node that has lost its data only

@@ -52,6 +52,8 @@ func (g *Group) init(ctx context.Context, setup Setup) (m *Members, errs []error
 		why, _ := errors.AsType[*Error](h.Err)
 		if infos[h.Node.Index] = h.Info; h.Err != nil && (why == nil || why.Check != "wait") {
 			errs[h.Node.Index] = h.Err
+		} else if setup.Durable && h.Info.Dropped {
+			errs[h.Node.Index] = errDropped
 		} else if setup.Durable {
 			errs[h.Node.Index] = persistsNow(ctx, h.Node.client)
 		}
@@ -188,7 +190,7 @@ func findLock(ctx context.Context, client *redis.Client, maxTTL time.Duration) (
 			if replies[i].Err() != nil {
 				return fmt.Sprintf("the key %q, which this Redis user may not read", key), nil
 			}
-			if left := replies[i].(*redis.DurationCmd).Val(); left > 0 && left <= restartWait(maxTTL) {
+			if left := replies[i].(*redis.DurationCmd).Val(); left > 0 && left <= RestartWait(maxTTL) {
 				return fmt.Sprintf("a lock on %q for another %v", key, left.Round(time.Second)), nil
 			}
 		}

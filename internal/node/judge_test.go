@@ -84,7 +84,7 @@ func TestJudge(t *testing.T) {
 			if v.refusal == nil && views[i].info.Clock > 0 {
 				votes += views[i].addr
 			}
-			if v.update.Nodes != "" {
+			if strings.Contains(v.update.Nodes, "{") {
 				_, list := parseNodes(v.update.Nodes)
 				if list == nil || !slices.ContainsFunc(list.Nodes, func(m Member) bool { return m.ID == views[i].addr }) {
 					t.Errorf("%s: %s gets %q", nodes, views[i].addr, v.update.Nodes)
@@ -170,7 +170,7 @@ func TestProposalsAreNotFarAhead(t *testing.T) {
 			c.observe(shown)
 			fence, _ := m.Proposal(clock.Now())
 			ahead := time.Until(time.Unix(0, int64(fence)*int64(protocol.FenceTick)))
-			if ahead > restartWait(maxTTL)-maxTTL {
+			if ahead > RestartWait(maxTTL)-maxTTL {
 				t.Errorf("after an exchange of %v: got a proposal that is %v ahead", pause, ahead)
 			}
 		}

@@ -14,7 +14,7 @@ type Members struct {
 	Nodes  []*Node     // by [Node.Index]; also some that are no members
 
 	Number int64         // of the list; 0 if that is not known
-	MaxTTL time.Duration // the longest TTL that the list allows; 0: it does not say
+	MaxTTL time.Duration // the longest TTL that the nodes allow
 
 	halves [2]quorum.Set // the nodes in List.Nodes and List.Next
 	stored Settings      // what nodes with this list store
@@ -22,6 +22,9 @@ type Members struct {
 
 // maxTTL returns the longest TTL of any client.
 func (g *Group) maxTTL() time.Duration { return g.Members.Load().stored.MaxTTL }
+
+// RestartWait returns for how long a node grants no locks after it may have forgotten some.
+func (m *Members) RestartWait() time.Duration { return RestartWait(m.stored.MaxTTL) }
 
 // Need returns how many nodes a lock needs, to be compared with the number of those in granting.
 // While two lists count, there may be enough nodes in sum, and still no majority of one list. Then
@@ -33,12 +36,11 @@ func (m *Members) Need(granting quorum.Set) int {
 	return m.Rule.Need()
 }
 
-// Settings returns those of the list, if it says any, and otherwise a client's own. While two lists
-// count, they are those of the next one.
-func (m *Members) Settings(own Settings) Settings {
+// Settings returns those of the deployment. While two lists count, they are those of the next one.
+func (m *Members) Settings() Settings {
 	switch {
 	case m.List == nil || len(m.List.Settings) == 0:
-		return own
+		return m.stored
 	case m.List.Next != nil:
 		return m.List.Settings[1]
 	}

@@ -92,8 +92,8 @@ func TestInit(t *testing.T) {
 			s[0].SetTTL("k", time.Second)
 		}, three,
 			node.Setup{}, [4]string{forgets, forgets, forgets}},
-		"another MaxTTL": {func(t *testing.T, s []*memory.Node) { used(t, three, s[:3]...) }, settings(time.Minute, 3), node.Setup{},
-			[4]string{"set up for MaxTTL 30s, and this client has 1m0s", "MaxTTL", "MaxTTL"}},
+		"a shorter MaxTTL": {func(t *testing.T, s []*memory.Node) { used(t, three, s[:3]...) }, settings(time.Second, 3), node.Setup{},
+			[4]string{"set up for MaxTTL 30s, and this client has 1s", "MaxTTL", "MaxTTL"}},
 		"not durable": {nil, three, node.Setup{Durable: true}, [4]string{"set appendfsync always", "appendfsync", "appendfsync"}},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -22,6 +22,9 @@ const (
 	// writeBackMargin is added to the next fence after a node refused to write back the last one;
 	// doubled after each refusal (R5).
 	writeBackMargin = 2 * time.Millisecond
+	// promptRound is the longest grant round whose votes need no confirmation: see [Attempt.prompt].
+	// [RegrantAfter] relies on it for the rounds of all other clients.
+	promptRound = 400 * time.Millisecond
 )
 
 // Params are the settings of a lease. They must not change once a lease uses them.
@@ -40,8 +43,8 @@ type State uint8
 const (
 	Idle     State = iota
 	Granting       // the grant round is open
-	// WritingBack: a majority granted, with different fences. The largest is being stored on the
-	// others (R5).
+	// WritingBack: a majority granted, with different fences or slowly. The largest fence is being
+	// stored on them (R5), which also confirms their votes (R2).
 	WritingBack
 	Held
 	Taken     // never held: too many nodes refused, because they have other owners
@@ -286,14 +289,14 @@ func (a *Attempt) onGrant(now clock.Instant, node int, reply Reply) {
 			a.agreed = a.agreed.With(node)
 		}
 		switch {
-		case decision == quorum.Won && (!a.p.Fenced || a.grant.rule.Won(a.agreed)):
+		case decision == quorum.Won && (!a.p.Fenced || a.grant.rule.Won(a.agreed) && a.prompt(now)):
 			a.hold(now)
 		case decision == quorum.Won:
 			a.writeBack(now, a.largest, a.agreed)
 		case decision == quorum.Lost:
 			a.notGranted(now)
 		}
-	case a.State == WritingBack && reply.Vote == Granted && reply.Fence <= a.largest:
+	case a.State == WritingBack && reply.Vote == Granted && reply.Fence <= a.largest && a.prompt(now):
 		a.effects = append(a.effects, Effect{Kind: Send, Op: WriteBack, Round: a.round.ID, Nodes: quorum.Set(0).With(node), Fence: a.largest})
 	case a.State == WritingBack:
 		// The next fence, if one has to be tried, must not be smaller.
@@ -302,12 +305,31 @@ func (a *Attempt) onGrant(now clock.Instant, node int, reply Reply) {
 	}
 }
 
+// prompt reports whether the votes of the grant round still count as they are (R2).
+//
+// A node may vote, lose its data, and give the key back to another holder. If that holder's key
+// then expires on a further node, which votes too, both have a majority. [RegrantAfter] makes this
+// take longer than promptRound. Votes that are older must be confirmed.
+func (a *Attempt) prompt(now clock.Instant) bool { return now.Sub(a.Started()) <= promptRound }
+
+// RegrantAfter returns how long after it has lost its data a node may give the key back to a lease
+// with this TTL (R6). The prompt rounds in which the node has voted before must be over when a key
+// of the lease can expire elsewhere. From a TTL of 7 s on, that takes no time.
+func RegrantAfter(ttl time.Duration) time.Duration {
+	earliestExpiry := ttl / 6 * 5 // on a node whose clock is 20 % fast
+	afterWindow := earliestExpiry - newWindow(clock.Instant{}, ttl).Length
+	return max(0, promptRound+clock.Drift(promptRound)-afterWindow)
+}
+
 // writeBack asks the granters to acknowledge fence: the lease is held only when a majority has
 // stored its fence (R5). The nodes in agreed have stored it already.
 func (a *Attempt) writeBack(now clock.Instant, fence uint64, agreed quorum.Set) {
 	if a.Usable(now) == 0 {
 		a.fail(Late)
 		return
+	}
+	if !a.prompt(now) {
+		agreed = 0
 	}
 	a.State, a.largest = WritingBack, fence
 	// There may be several write-backs. The last one ends at most one timeout after the time at which

@@ -1,0 +1,120 @@
+package node
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// unsaved says which nodes have run without their append-only file (R6).
+//
+// Such a node may come back with an old file, and with the durable mark that it had then. The node
+// cannot take that mark back, because the file is not written. So all nodes store this record, in
+// quorumlock:unsaved, and clients join what they find there.
+//
+// By a node's id, it has a time of that node's clock, in µs. A mark is void if its meta key was
+// ready by that time. A later redlock init --durable makes a later one, so nothing is ever deleted.
+type unsaved map[string]int64
+
+// parseUnsaved reads "ID=TIME,ID=TIME". It leaves out what it does not understand.
+func parseUnsaved(text string) unsaved {
+	var u unsaved
+	for entry := range strings.SplitSeq(text, ",") {
+		id, number, _ := strings.Cut(entry, "=")
+		if until, err := strconv.ParseInt(number, 10, 64); err == nil && !strings.ContainsAny(id, " \t\r\n\v\f") {
+			u = u.with(id, until)
+		}
+	}
+	return u
+}
+
+func (u unsaved) String() string {
+	var entries []string
+	for _, id := range slices.Sorted(maps.Keys(u)) {
+		entries = append(entries, fmt.Sprint(id, "=", u[id]))
+	}
+	return strings.Join(entries, ",")
+}
+
+// with returns u, which it may change, with the marks of a node void up to a time.
+func (u unsaved) with(id string, until int64) unsaved {
+	if u == nil {
+		u = make(unsaved)
+	}
+	u[id] = max(u[id], until)
+	return u
+}
+
+// learn returns u, which it may change, with all that a node's info tells.
+func (u unsaved) learn(i Info) unsaved {
+	for id, until := range i.unsaved {
+		u = u.with(id, until)
+	}
+	if i.noFile && i.id != "" && i.Meta != "" {
+		until := i.Ready
+		if i.RestartWait() > 0 { // init may end the wait, and then its mark must not be void
+			until = i.waitBegan()
+		}
+		u = u.with(i.id, until.UnixMicro())
+	}
+	return u
+}
+
+// voids reports whether the durable mark in a node's info is void.
+func (u unsaved) voids(i Info) bool {
+	return i.Durable && i.Ready.UnixMicro() <= u[i.id]
+}
+
+// errUnsaved is why a node has no vote until its void mark is taken away, and its wait has begun.
+var errUnsaved = &Error{Check: "wait", text: "restarted with an old append-only file: grants locks after a restart wait"}
+
+// hearOthers waits until all other nodes have lately answered or failed. It is for a durable node
+// that has just started: only the others know whether its mark is void. Half the timeout is left
+// for the node's own requests.
+func (g *Group) hearOthers(n *Node) {
+	since := n.clock.exchangeBegan.Add(-infoInterval)
+	var asked []*Node
+	g.await(g.cfg.Timeout/2, func() (all bool) {
+		all = true
+		for _, other := range g.Members.Load().Voters {
+			if v := g.views[other.Index]; max(v.at.Mono(), v.failedAt.Mono()) > since.Mono() {
+				continue
+			}
+			all = false
+			if !slices.Contains(asked, other) {
+				asked = append(asked, other)
+				other.askInfo()
+			}
+		}
+		return all
+	})
+}
+
+// await waits until done reports true, for at most timeout. It calls done with mu locked, whenever
+// a node has answered or failed.
+func (g *Group) await(timeout time.Duration, done func() bool) {
+	var late <-chan time.Time
+	for {
+		g.mu.Lock()
+		over := done()
+		if !over && g.news == nil {
+			g.news = make(chan struct{})
+		}
+		news := g.news
+		g.mu.Unlock()
+		if over {
+			return
+		}
+		if late == nil {
+			late = time.After(timeout)
+		}
+		select {
+		case <-news:
+		case <-late:
+			return
+		}
+	}
+}

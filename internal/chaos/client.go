@@ -150,8 +150,8 @@ type client struct {
 // acquire is a call that locks.
 type acquire func(ctx context.Context) (*redlock.Lease, error)
 
-// releasedActions are those that workers of the released revision know.
-var releasedActions = []string{"short", "long", "set", "slot", "lead", "free", "keep", "turn"}
+// firstActions are those that workers of the first version know.
+var firstActions = []string{"short", "long", "set", "slot", "lead", "free", "keep", "turn"}
 
 // fencedActions are those that need fences.
 var fencedActions = []string{"set", "slot", "lead", "ticket"}
@@ -341,7 +341,7 @@ var counter = fencing.NewScript(`if ARGV[1] then
 end
 return redis.call('HGET', KEYS[1], 'value') or '0'`)
 
-// fenced ends the name of each counter. Workers of the released revision also have counters without
+// fenced ends the name of each counter. Workers of the first version also have counters without
 // it, which do not check fences.
 const fenced = " fenced"
 

@@ -77,13 +77,13 @@ func (r *run) Change(ctx context.Context, nodes []int) error {
 	}
 }
 
-// excuse adds a fault and a stall for each process of the released revision, from the first change
+// excuse adds a fault and a stall for each process of the first version, from the first change
 // of the nodes on: it does not follow, and gets no locks.
 func (r *run) excuse() {
 	h := r.history
 	first := slices.IndexFunc(h.Faults, func(f history.Fault) bool { return f.Begin > 0 && strings.HasPrefix(f.Name, string(testbed.Nodes)) })
 	for i := range r.workers {
-		if first >= 0 && r.isOther(i) {
+		if first >= 0 && r.isFirstVersion(i) {
 			f := h.Faults[first]
 			f.Name, f.Process, f.Ending, f.Recovered = "cannot follow", i+1, forever, forever
 			h.Faults = append(h.Faults, f)

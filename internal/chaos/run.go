@@ -45,7 +45,11 @@ type Config struct {
 
 	Worker func() *exec.Cmd // makes the command that runs Work on its standard input and output
 	// Other is the same of another revision, which every second process runs; nil: none does.
-	Other   func() *exec.Cmd
+	Other func() *exec.Cmd
+	// OtherFollows says that the other revision follows the list of nodes: see [Follows]. Then its
+	// workers do all that those of this revision do, and have the same promises.
+	OtherFollows bool
+
 	Dir     string      // where the files of the run go; "": there are none
 	Command string      // that repeats the run, for the report
 	Notify  func(Event) // receives events, one at a time
@@ -266,7 +270,7 @@ func (r *run) startWorkers(ctx context.Context, storage string) (err error) {
 		t.Process, t.FirstClient, t.Storage = i+1, client, storage
 		t.Slowed = slices.ContainsFunc(r.Faults, func(f testbed.Fault) bool { return f.Kind == testbed.Slow && f.Target == "client" })
 		t.Clients = slices.DeleteFunc(slices.Clone(clients), func(action string) bool {
-			return r.Plain && slices.Contains(fencedActions, action) || r.isOther(i) && !slices.Contains(releasedActions, action)
+			return r.Plain && slices.Contains(fencedActions, action) || r.isFirstVersion(i) && !slices.Contains(firstActions, action)
 		})
 		client += len(t.Clients)
 		tasks = append(tasks, t)
@@ -284,6 +288,9 @@ func (r *run) startWorkers(ctx context.Context, storage string) (err error) {
 
 // isOther reports whether worker i, from 0, is of the other revision.
 func (r *run) isOther(i int) bool { return r.Other != nil && i%2 == 1 }
+
+// isFirstVersion reports whether worker i can do only what those of revision b3b8feb can.
+func (r *run) isFirstVersion(i int) bool { return r.isOther(i) && !r.OtherFollows }
 
 func processName(number int) string { return fmt.Sprintf("process %d", number) }
 
@@ -335,7 +342,7 @@ func (r *run) take(m message) {
 }
 
 // Find returns the operator, or a process of clients: one that holds a shared key for long, if it
-// has to hold a lock. Workers of another revision cannot be slow.
+// has to hold a lock. Workers of the first version cannot be slow.
 func (r *run) Find(fault testbed.Fault) *testbed.Worker {
 	if fault.Target == "operator" {
 		return r.operator.Load()
@@ -347,7 +354,7 @@ func (r *run) Find(fault testbed.Fault) *testbed.Worker {
 		for _, a := range r.holding {
 			fits = fits || a.Process == i+1 && (strings.HasPrefix(a.Keys[0], "long") || a.Keys[0] == "leader")
 		}
-		if w := r.workers[i]; fits && !r.hitWorkers[w.Name] && (fault.Kind != testbed.Slow || !r.isOther(i)) {
+		if w := r.workers[i]; fits && !r.hitWorkers[w.Name] && (fault.Kind != testbed.Slow || !r.isFirstVersion(i)) {
 			r.hitWorkers[w.Name] = true
 			return w
 		}

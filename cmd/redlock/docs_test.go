@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/redis/go-redis/v9"
+
 	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
@@ -62,7 +64,11 @@ func TestDocs(t *testing.T) {
 	pages, _ := filepath.Glob("../../docs/*.md")
 	for _, page := range append(pages, "../../README.md", "../../CONTRIBUTING.md") {
 		text := read(t, page)
-		for _, block := range regexp.MustCompile("(?s)\n```sh\n(.*?)```").FindAllStringSubmatch(text, -1) {
+		blocks := regexp.MustCompile("(?s)\n```sh\n(.*?)```").FindAllStringSubmatch(text, -1)
+		if name := filepath.Base(page); name == "production.md" || name == "operations.md" {
+			blocks = nil // the integration tests type these, on real servers
+		}
+		for _, block := range blocks {
 			for line := range strings.Lines(block[1]) {
 				command, _, _ := strings.Cut(line, " #") // so that nothing follows it but what is added here
 				words := append(strings.Fields(command), "", "")
@@ -95,8 +101,22 @@ func TestDocs(t *testing.T) {
 	if err := os.WriteFile(file, []byte(own(readme[1])), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if out, err := exec.Command("go", "run", file).Output(); err != nil || string(out) != readme[2]+"\n" {
+	program := strings.TrimSuffix(file, ".go")
+	if out, err := exec.Command("go", "build", "-o", program, file).CombinedOutput(); err != nil {
+		t.Fatalf("the README's program: %v\n%s", err, out)
+	}
+	if out, err := exec.Command(program).Output(); err != nil || string(out) != readme[2]+"\n" {
 		t.Errorf("the README's program: got %v and %q want %q", err, out, readme[2])
+	}
+	for addr := range strings.SplitSeq(os.Getenv("REDLOCK_ADDRS"), ",") {
+		client := redis.NewClient(&redis.Options{Addr: addr})
+		defer client.Close()
+		if err := client.Set(t.Context(), "orders/42", "no lock", 0).Err(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if out, err := exec.Command(program).Output(); fmt.Sprint(err) != "exit status 1" || len(out) > 0 {
+		t.Errorf("the README's program without a lock: got %v and %q, want exit status 1", err, out)
 	}
 }
 

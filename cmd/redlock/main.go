@@ -84,7 +84,8 @@ func execute(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		return exitUnknown
 	}
 	if end.error != nil {
-		fmt.Fprintf(stderr, "%s: %s\n", strings.Replace(cmd.CommandPath(), " ", ": ", 1), message(end.error))
+		line := fmt.Sprintf("%s: %s\n", strings.Replace(cmd.CommandPath(), " ", ": ", 1), message(end.error))
+		_ = write(ctx, stderr, []byte(line)) // the exit code says it as well
 	}
 	return end.code
 }

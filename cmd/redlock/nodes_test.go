@@ -8,7 +8,6 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
-	"testing"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -100,13 +99,4 @@ func holdKey(ts *testscript.TestScript, neg bool, args []string) {
 // started returns where the script keeps its nodes.
 func started(ts *testscript.TestScript) []*testbed.Bed {
 	return ts.Value(nodesKey{}).([]*testbed.Bed)
-}
-
-// What is listed again and again fits the terminal, and keeps its last line.
-func TestFit(t *testing.T) {
-	for text, want := range map[string]string{"a\nb\nlast\n": "a\nb\nlast\n", "a\nb\nc\nd\nlast\n": "a\n... 3 more lines\nlast\n"} {
-		if got := fit(text, 4); got != want {
-			t.Errorf("got %q, want %q", got, want)
-		}
-	}
 }

@@ -2,7 +2,6 @@ package inspect
 
 import (
 	"context"
-	_ "embed" // for the scripts
 	"fmt"
 	"slices"
 	"strings"
@@ -13,14 +12,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
-var (
-	//go:embed lua/locks.lua
-	locksSource string
-	//go:embed lua/scan.lua
-	scanSource string
-
-	scanScript = redis.NewScript(locksSource + scanSource)
-)
+var scanScript = script("scan")
 
 // scanPage is how many keys one call of the script looks at. The server answers nobody else for 1
 // or 2 ms.

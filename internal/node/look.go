@@ -77,11 +77,6 @@ func parseSeen(result any) (seen Seen) {
 	return seen
 }
 
-// IsLock reports whether key may be that of a lock: a caller's, or a slot of a semaphore.
-func IsLock(key string) bool {
-	return key != "" && (!strings.HasPrefix(key, Prefix) || strings.HasPrefix(key, slotPrefix))
-}
-
 // Shown are the nodes that have told all their keys.
 type Shown struct {
 	quorum.Set

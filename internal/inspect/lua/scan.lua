@@ -7,14 +7,16 @@
 -- looked at; a key that the Redis user may not read, or ''; and then each lock, with the ms that it
 -- has left. The value is '' unless it is ours or a UUID: those of other programs may be secret.
 local prefix, within = ARGV[3], tonumber(ARGV[4])
-local slot_prefix = 'quorumlock:slot:{' .. prefix
 
--- wanted reports whether a key is a caller's or a slot of a semaphore, and has the prefix.
+local function begins(text, with) return string.sub(text, 1, #with) == with end
+
+-- wanted reports whether a key is a caller's or a slot of a semaphore, and has the prefix. A slot
+-- also has it if the name of its semaphore does.
 local function wanted(key)
-  if string.sub(key, 1, 11) == 'quorumlock:' then
-    return string.sub(key, 1, #slot_prefix) == slot_prefix
+  if begins(key, 'quorumlock:slot:{') then
+    return begins(key, prefix) or begins(key, 'quorumlock:slot:{' .. prefix)
   end
-  return key ~= '' and string.sub(key, 1, #prefix) == prefix
+  return key ~= '' and begins(key, prefix) and not begins(key, 'quorumlock:')
 end
 
 local page = redis.call('SCAN', ARGV[1], 'COUNT', ARGV[2], 'TYPE', 'string')

@@ -1,0 +1,63 @@
+package main
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/quorumlock/quorumlock/internal/inspect"
+)
+
+func newDoctor() *cobra.Command {
+	cmd := &cobra.Command{Use: "doctor", Short: "Find what may break a lock, and say what to do", Args: noArgs}
+	return onNodes(cmd, func(c *call) error {
+		d, err := c.open()
+		if err != nil {
+			return err
+		}
+		defer d.Close()
+		found := d.Diagnose(c.ctx)
+		return c.finish(result{json: found, text: diagnosisText(found, c.palette), failed: found.Count(inspect.Problem) > 0})
+	})
+}
+
+// diagnosisText shows each node with what was found about it.
+func diagnosisText(d inspect.Diagnosis, p palette) string {
+	text := ""
+	findings := func(node string) {
+		for _, f := range d.Findings {
+			if f.Node != node {
+				continue
+			}
+			paint := map[inspect.Level]func(string) string{inspect.Problem: p.bad, inspect.Warning: p.bold, inspect.Note: p.faint}[f.Level]
+			text += entry(fmt.Sprintf("%9s", f.Level), paint, f.Text)
+			if f.Why != "" {
+				text += entry("      why", p.faint, f.Why)
+			}
+			text += entry("       do", p.faint, f.Do)
+		}
+	}
+	for _, n := range d.Nodes {
+		says := "grants locks"
+		if !n.Grants {
+			says = "grants no locks"
+		}
+		if n.RTT > 0 {
+			says += fmt.Sprintf(" (%s, %s, %.1f ms)", product(n.Version), n.Role, n.RTT)
+		}
+		text += entry(n.Addr, p.bold, says)
+		findings(n.Addr)
+	}
+	text += entry("all nodes", p.bold, fmt.Sprintf("%d of %d grant locks; need %d", d.Granting, len(d.Nodes), d.Need))
+	findings("")
+	return text + fmt.Sprintf("problems: %d, warnings: %d\n", d.Count(inspect.Problem), d.Count(inspect.Warning))
+}
+
+// product returns the name of a server with its version. Only Redis has a version without a name.
+func product(version string) string {
+	if strings.Contains(version, " ") {
+		return version
+	}
+	return "Redis " + version
+}

@@ -1,0 +1,79 @@
+package main
+
+import (
+	"fmt"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/term"
+
+	"github.com/quorumlock/quorumlock/internal/inspect"
+)
+
+func newList() *cobra.Command {
+	cmd := &cobra.Command{Use: "list [PREFIX]", Short: "List the locks that are held", Args: cobra.MaximumNArgs(1)}
+	watch := cmd.Flags().BoolP("watch", "w", false, "list them again every second, until Ctrl-C")
+	return onNodes(cmd, func(c *call) error {
+		d, err := c.open()
+		if err != nil {
+			return err
+		}
+		defer d.Close()
+		if *watch {
+			return c.watch(d)
+		}
+		return c.finish(c.list(d))
+	})
+}
+
+// list looks for the locks once.
+func (c *call) list(d *inspect.Deployment) result {
+	s, complete := d.List(c.ctx, strings.Join(c.args, ""))
+	if !complete {
+		return result{json: s, text: nodesText(s, c.palette), failed: true}
+	}
+	text := keysText(s.Keys, c.palette)
+	if s.Unreadable {
+		text += entry("Note:", c.palette.bold, "keys that this Redis user may not read are left out.")
+	}
+	return result{json: s, text: text + fmt.Sprintf("locks: %d\n", len(s.Keys))}
+}
+
+const clearScreen = "\x1b[H\x1b[2J\x1b[3J"
+
+// watch lists the locks again and again, until the call is interrupted.
+func (c *call) watch(d *inspect.Deployment) error {
+	for {
+		r := c.list(d)
+		if c.ctx.Err() != nil {
+			return nil
+		}
+		d.Scanning = nil // the last list stays on the screen meanwhile
+		if isTerminal(c.stdout) {
+			_, height, err := term.GetSize(int(c.stdout.(*os.File).Fd()))
+			if err != nil || height < 4 { // the terminal does not tell
+				height = 24
+			}
+			r.text = clearScreen + fit(r.text, height)
+		}
+		if err := c.print(r); err != nil {
+			return failure(err)
+		}
+		select {
+		case <-time.After(time.Second):
+		case <-c.ctx.Done():
+		}
+	}
+}
+
+// fit cuts text so that it leaves a line of a terminal free. The last line stays.
+func fit(text string, height int) string {
+	lines := strings.SplitAfter(text, "\n")
+	if more := len(lines) - height; more > 0 {
+		shown := height - 3
+		lines = append(lines[:shown], fmt.Sprintf("... %d more lines\n", more+1), lines[len(lines)-2])
+	}
+	return strings.Join(lines, "")
+}

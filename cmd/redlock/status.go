@@ -1,0 +1,61 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/inspect"
+	"github.com/quorumlock/quorumlock/internal/node"
+)
+
+func newStatus() *cobra.Command {
+	cmd := &cobra.Command{Use: "status [KEY...]", Short: "Show who holds keys, and which nodes grant locks"}
+	ready := cmd.Flags().String("ready", "", "succeed only if the node at `ADDRESS` grants locks")
+	return onNodes(cmd, func(c *call) error {
+		d, err := c.open()
+		if err != nil {
+			return err
+		}
+		defer d.Close()
+		switch {
+		case c.flags.Changed("ready"):
+			return c.statusOfNode(d, *ready)
+		case len(c.args) > 0:
+			return c.statusOfKeys(d)
+		}
+		s := d.Status(c.ctx)
+		return c.finish(result{json: s, text: nodesText(s, c.palette), failed: s.Granting < s.Need})
+	})
+}
+
+// statusOfNode is redlock status --ready.
+func (c *call) statusOfNode(d *inspect.Deployment, addr string) error {
+	options, err := access.Options([]string{addr}, nil)
+	if err != nil {
+		return errors.New("--ready " + strings.TrimPrefix(err.Error(), "the address of node 1 "))
+	}
+	s := d.Status(c.ctx, c.args...)
+	only := inspect.Node{Addr: node.Addr(options[0]), Error: "not one of the nodes, which are given by --addr"}
+	if at := slices.IndexFunc(s.Nodes, func(n inspect.Node) bool { return n.Addr == only.Addr }); at >= 0 {
+		only = s.Nodes[at]
+	}
+	s.Nodes = []inspect.Node{only}
+	return c.finish(result{json: s, text: eachNodeText(s, c.palette), failed: !only.Grants})
+}
+
+// statusOfKeys is redlock status KEY.
+func (c *call) statusOfKeys(d *inspect.Deployment) error {
+	s := d.Status(c.ctx, c.args...)
+	for _, k := range s.Keys {
+		if k.State == inspect.Free && inspect.IsPattern(k.Key) {
+			c.say(fmt.Sprintf("%q is taken as one key: for all that match it, use redlock list", k.Key))
+		}
+	}
+	unclear := slices.ContainsFunc(s.Keys, func(k inspect.Key) bool { return k.State == inspect.Unclear })
+	return c.finish(result{json: s, text: keysText(s.Keys, c.palette), failed: unclear})
+}

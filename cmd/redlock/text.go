@@ -1,0 +1,113 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/quorumlock/quorumlock/internal/inspect"
+)
+
+// This file shows nodes and keys, for all verbs that print them.
+
+func fails(n inspect.Node) bool { return n.Error != "" }
+
+// nodesText shows which nodes grant locks, and whether these are enough.
+func nodesText(s inspect.Status, p palette) string {
+	text := eachNodeText(s, p) + fmt.Sprintf("%d of %d nodes grant locks; need %d.\n", s.Granting, len(s.Nodes), s.Need)
+	if s.Outdated != "" {
+		text += entry("Warning:", p.bold, s.Outdated+".")
+	}
+	if slices.ContainsFunc(s.Nodes, fails) {
+		text += "redlock doctor says what to do.\n"
+	}
+	return text
+}
+
+func eachNodeText(s inspect.Status, p palette) (text string) {
+	for _, n := range s.Nodes {
+		says := cmp.Or(n.Error, "grants locks")
+		if n.Warning != "" {
+			says += "; " + n.Warning
+		}
+		text += entry(n.Addr, p.bold, says)
+	}
+	return text
+}
+
+func keysText(keys []inspect.Key, p palette) string {
+	var b strings.Builder // there may be thousands
+	for _, k := range keys {
+		b.WriteString(keyText(k, p))
+	}
+	return b.String()
+}
+
+// keyText shows the state of a key, and below it what each node, or each slot of a semaphore, says.
+func keyText(k inspect.Key, p palette) string {
+	text := stateText(k.Holding)
+	if k.State == inspect.Held && !k.Over {
+		text += " unless extended"
+	} else if k.NoLock {
+		text = "not a lock: another program has stored something there"
+	} else if k.State == inspect.Unclear {
+		text = "unclear: no majority of the nodes agrees"
+	}
+	if len(k.Slots) > 0 && k.State != inspect.Unclear {
+		k.Nodes = nil // the slots say more
+		taken := 0
+		for _, slot := range k.Slots {
+			if slot.State != inspect.Free {
+				taken++
+			}
+		}
+		slots := fmt.Sprintf("semaphore: %d of %d slots are taken", taken, len(k.Slots))
+		if k.State == inspect.Held { // a lock with the same name
+			slots = text + "; " + slots
+		}
+		text = slots
+	}
+	if k.Fence > 0 {
+		text += fmt.Sprintf("; fence: %d", k.Fence)
+	}
+	if k.Waiting > 0 {
+		text += fmt.Sprintf("; processes that wait: %d", k.Waiting)
+	}
+	if len(k.Waiters) > 0 {
+		text += ", first " + strings.Join(k.Waiters, ", ")
+	}
+	text = entry(strconv.Quote(k.Key), p.bold, text)
+	for i, slot := range k.Slots {
+		text += entry(fmt.Sprintf("  slot %d", i), p.faint, stateText(slot.Holding))
+	}
+	for _, n := range k.Nodes {
+		text += entry("  "+n.Addr, p.faint, cmp.Or(n.Error, stateText(n.Holding)))
+	}
+	return text
+}
+
+func stateText(h inspect.Holding) string { return cmp.Or(h.Text, string(h.State)) }
+
+// entry returns a label and a text beside it, in lines of at most 80 columns.
+func entry(label string, paint func(string) string, text string) string {
+	var b strings.Builder
+	b.WriteString(paint(label) + " ")
+	at, indent := utf8.RuneCountInString(label)+1, utf8.RuneCountInString(label)+2
+	if indent > 30 {
+		indent = 4
+	}
+	// What a server says must not control the terminal.
+	for _, word := range strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !strconv.IsPrint(r) }) {
+		length := utf8.RuneCountInString(word)
+		if at+1+length > pageWidth && at > indent {
+			b.WriteString("\n" + strings.Repeat(" ", indent-1))
+			at = indent - 1
+		}
+		b.WriteString(" " + word)
+		at += 1 + length
+	}
+	return b.String() + "\n"
+}

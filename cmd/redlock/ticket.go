@@ -1,0 +1,81 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"os"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file has what lock, extend and unlock share.
+
+// ticket is what they print with --json.
+type ticket struct {
+	Key    string  `json:"key"`
+	Ticket string  `json:"ticket,omitempty"` // empty: the lock is released
+	Fence  uint64  `json:"fence"`
+	Left   float64 `json:"left_ms"` // for how long the ticket is good
+}
+
+// addFor defines --for, and returns its value.
+func addFor(cmd *cobra.Command, usage string) *time.Duration {
+	keep := 10 * time.Minute
+	cmd.Flags().VarP(&boundedFlag{&keep, 0, 100 * 365 * 24 * time.Hour}, "for", "f", usage)
+	return &keep
+}
+
+// printTicket hands a ticket to the user. After an error, nobody may count on the ticket. An
+// interrupt is one: whoever has sent it is unlikely to read the ticket.
+func (c *call) printTicket(t ticket) error {
+	if c.ctx.Err() != nil {
+		return errInterrupted
+	}
+	return c.print(result{json: t, text: t.Ticket + "\n"})
+}
+
+// givenTicket returns the ticket of the argument, or else that of the environment.
+func (c *call) givenTicket() (string, error) {
+	for _, text := range []string{strings.Join(c.args, ""), os.Getenv("REDLOCK_TICKET")} {
+		if text = cleanTicket(text); text != "" {
+			return text, nil
+		}
+	}
+	return "", errors.New("no ticket: give that of redlock lock, or set REDLOCK_TICKET")
+}
+
+// cleanTicket removes what files, shells and mails add to a ticket, and what none has: blanks, line
+// ends, quotes, and byte-order marks, also those of UTF-16.
+func cleanTicket(text string) string {
+	return strings.Map(func(r rune) rune {
+		if unicode.In(r, unicode.White_Space, unicode.Quotation_Mark, unicode.C) || r == '`' || r == utf8.RuneError {
+			return -1
+		}
+		return r
+	}, text)
+}
+
+// isTicket reports whether a text begins as every ticket does, whether it is complete or not.
+func isTicket(text string) bool { return strings.HasPrefix(cleanTicket(text), "eyJrIjpb") }
+
+// interruptible returns the call's context for the library, whose errors name its cause.
+func (c *call) interruptible() (_ context.Context, stop func() bool) {
+	ctx, cancel := context.WithCancelCause(context.WithoutCancel(c.ctx))
+	return ctx, context.AfterFunc(c.ctx, func() { cancel(errInterrupted) })
+}
+
+// lockFailure returns what a verb ends with after an error of the library. Unless the nodes have
+// caused that, the command line is wrong.
+func lockFailure(err error) error {
+	_, asked := errors.AsType[*redlock.QuorumError](err)
+	if asked || errors.Is(err, redlock.ErrLost) || errors.Is(err, errInterrupted) {
+		return failure(withAdvice(err))
+	}
+	return err
+}

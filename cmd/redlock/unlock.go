@@ -1,0 +1,136 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/quorumlock/quorumlock/internal/inspect"
+	"github.com/quorumlock/quorumlock/internal/node"
+)
+
+func newUnlock() *cobra.Command {
+	cmd := &cobra.Command{Use: "unlock [TICKET]", Short: "Release the lock of a ticket, or free a stuck one"}
+	force := cmd.Flags().Bool("force", false, "end the lease of whoever has KEY")
+	cmd.Flags().String(nameFlag, "", "with --force: `NAME` that the holder is told; by default USER@HOST (pid N)")
+	cmd.Args = func(cmd *cobra.Command, args []string) error {
+		if *force {
+			return checkForced(args)
+		}
+		return cobra.MaximumNArgs(1)(cmd, args)
+	}
+	return onNodes(cmd, func(c *call) error {
+		if *force {
+			return c.force(c.args[0])
+		}
+		return c.unlock()
+	})
+}
+
+// unlock releases the lock of a ticket.
+func (c *call) unlock() error {
+	text, err := c.givenTicket()
+	if err != nil {
+		return err
+	}
+	if len(c.args) > 0 && !isTicket(text) {
+		return errors.New("not a ticket: to free a key, use redlock unlock --force KEY")
+	}
+	l, err := c.dial()
+	if err != nil {
+		return err
+	}
+	defer l.Close()
+	ctx, stop := c.interruptible()
+	defer stop()
+	lease, err := l.Resume(ctx, text)
+	if err == nil {
+		err = lease.Unlock(ctx)
+	}
+	if err != nil {
+		return lockFailure(err)
+	}
+	if err := c.print(result{json: ticket{Key: lease.Key(), Fence: lease.Fence()}}); err != nil {
+		return failure(fmt.Errorf("%q is unlocked, but: %w", lease.Key(), err))
+	}
+	return nil
+}
+
+// checkForced returns what is wrong with the arguments of redlock unlock --force, or nil.
+func checkForced(args []string) error {
+	switch {
+	case len(args) != 1:
+		return errors.New("use redlock unlock --force KEY")
+	case isTicket(args[0]):
+		return errors.New("this is a ticket, and not a key: leave out --force")
+	case !node.IsLock(args[0]):
+		return fmt.Errorf("%q is not the key of a lock: use one that redlock list shows", args[0])
+	}
+	return nil
+}
+
+// force ends the lease of whoever has a key.
+func (c *call) force(key string) error {
+	d, err := c.open()
+	if err != nil {
+		return err
+	}
+	defer d.Close()
+	k, ended := d.Force(c.ctx, key, cmp.Or(c.cfg.Name, node.NameOf(cmp.Or(os.Getenv("USER"), "redlock"))))
+	r := result{json: k, text: keyText(k, c.palette), failed: !ended}
+	switch {
+	case k.NoLock:
+		r.text += "Only locks are freed: this is left alone.\n"
+	case !ended:
+		r.text += "redlock doctor says what to do. Then give this command again.\n"
+	case k.Holder != "":
+		left := (time.Duration(k.Left) * time.Millisecond).Round(100 * time.Millisecond)
+		r.text = entry(strconv.Quote(key), c.palette.bold, fmt.Sprintf("ended the lease of %s; the key is free in %v, because its holder may notice late", k.Holder, left))
+		if err := c.print(r); err != nil {
+			return failure(fmt.Errorf("the lease on %q is ended, but: %w", key, err))
+		}
+		return nil
+	default:
+		meant, complete := locksMeantBy(c.ctx, d, k)
+		if !complete {
+			r.text = entry(strconv.Quote(key), c.palette.bold, "is no lock itself, and too few nodes show whether locks match it: see redlock list")
+			r.failed = true
+		} else if len(meant) > 0 {
+			r.text = severalText(key, meant, c.palette)
+			r.failed = true
+		}
+	}
+	return c.finish(r)
+}
+
+// locksMeantBy returns the locks that the user may have meant by a key that nobody has: the slots of
+// the semaphore with this name, or those that match it as a pattern.
+func locksMeantBy(ctx context.Context, d *inspect.Deployment, k inspect.Key) (held []inspect.Key, complete bool) {
+	held, complete = slices.Clone(k.Slots), true
+	if inspect.IsPattern(k.Key) && len(held) == 0 {
+		var s inspect.Status
+		s, complete = d.List(ctx, k.Key)
+		held = s.Keys
+	}
+	return slices.DeleteFunc(held, func(k inspect.Key) bool { return k.State != inspect.Held || k.Over }), complete
+}
+
+// severalText says that --force has freed none of the locks that key stands for.
+func severalText(key string, held []inspect.Key, p palette) string {
+	const most = 10
+	text := entry(strconv.Quote(key), p.bold, "is no lock itself, so nothing was freed. Give --force the key of one of these:")
+	for _, k := range held[:min(len(held), most)] {
+		text += entry("  "+strconv.Quote(k.Key), p.faint, k.Text)
+	}
+	if len(held) > most {
+		text += fmt.Sprintf("... and %d more, which redlock list shows\n", len(held)-most)
+	}
+	return text
+}

@@ -1,0 +1,133 @@
+package inspect
+
+import (
+	"context"
+	"path"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// wildcards make a pattern of a prefix, as in a shell, and in the command KEYS of Redis.
+const wildcards = "*?["
+
+// IsPattern reports whether a key may be meant as several: it has a wildcard, or ends as the common
+// beginning of keys usually does.
+func IsPattern(key string) bool {
+	return strings.ContainsAny(key, wildcards) || strings.HasSuffix(key, "/") || strings.HasSuffix(key, ":")
+}
+
+// matches reports whether the key of a lock begins with prefix, or matches it as a pattern. For a
+// slot, the name of its semaphore counts as well.
+func matches(prefix, key string) bool {
+	// The wildcards of package path do not match a slash.
+	flat := func(text string) string { return strings.ReplaceAll(text, "/", "\x00") }
+	return slices.ContainsFunc([]string{key, node.NameOfKey(key)}, func(name string) bool {
+		matched, _ := path.Match(flat(prefix), flat(name)) // a malformed pattern is only a prefix
+		return matched || strings.HasPrefix(name, prefix)
+	})
+}
+
+// List returns the locks that a majority of the nodes has for one holder, and whose keys begin with
+// prefix or match it as a pattern. The list is complete if a majority has shown all the keys that
+// the Redis user may read. Other nodes have a Warning or an Error.
+func (d *Deployment) List(ctx context.Context, prefix string) (s Status, complete bool) {
+	members, all := d.group.Check(ctx)
+	s = d.status(members, all)
+	var names []string
+	var shown quorum.Set
+	for i, found := range d.scanNodes(ctx, s.Nodes, prefix) {
+		n := &s.Nodes[i]
+		switch {
+		case n.refusal != "":
+			n.Error = n.refusal
+		case found.err != nil:
+			n.Warning = "does not show its keys: " + node.Explain(found.err, d.cfg.Timeout).Error()
+		default:
+			shown = shown.With(n.at.Index)
+			names = append(names, found.keys...)
+			s.Unreadable = s.Unreadable || found.unreadable
+		}
+	}
+	slices.Sort(names)
+	s.Keys = []Key{}
+	for part := range slices.Chunk(slices.Compact(names), 8*lookKeys) { // what each node says takes memory
+		for _, k := range d.keys(ctx, s, part, false) {
+			if k.State == Held {
+				k.Nodes = nil
+				s.Keys = append(s.Keys, k)
+			}
+		}
+	}
+	return s, members.Rule.Won(shown) && ctx.Err() == nil
+}
+
+// locksOnNode is what a search of one node has found.
+type locksOnNode struct {
+	keys       []string
+	unreadable bool // there are other keys, which the Redis user may not read
+	err        error
+}
+
+// scanNodes searches all nodes at once for the locks that match prefix, except those that refuse
+// this client. It tells d.Scanning how far the slowest one has come.
+func (d *Deployment) scanNodes(ctx context.Context, nodes []Node, prefix string) []locksOnNode {
+	fixed := prefix
+	if at := strings.IndexAny(prefix, wildcards+`\`); at >= 0 {
+		fixed = prefix[:at]
+	}
+	found := make([]locksOnNode, len(nodes))
+	progress := make([]scanProgress, len(nodes))
+	var all sync.WaitGroup
+	for i, n := range nodes {
+		if n.refusal != "" {
+			continue
+		}
+		all.Go(func() {
+			defer progress[i].looked.Store(0)
+			progress[i].all.Store(n.at.Client().DBSize(ctx).Val())
+			locks, unreadable, err := scan(ctx, n.at.Client(), fixed, d.within(n), func(keys int) { progress[i].looked.Store(int64(keys)) })
+			found[i] = locksOnNode{unreadable: unreadable != "", err: err}
+			for _, lock := range locks {
+				if matches(prefix, lock.Key) {
+					found[i].keys = append(found[i].keys, lock.Key)
+				}
+			}
+		})
+	}
+	done := make(chan struct{})
+	go func() {
+		all.Wait()
+		close(done)
+	}()
+	for {
+		select {
+		case <-done:
+			return found
+		case <-time.After(time.Second):
+			d.tellScanning(progress)
+		}
+	}
+}
+
+// scanProgress is how far the search of one node has come. looked is 0 unless it is under way.
+type scanProgress struct{ looked, all atomic.Int64 }
+
+// tellScanning tells d.Scanning of the node that has the most keys left.
+func (d *Deployment) tellScanning(nodes []scanProgress) {
+	var looked, all int64
+	for i := range nodes {
+		own, of := nodes[i].looked.Load(), nodes[i].all.Load()
+		if own > 0 && (looked == 0 || of-own > all-looked) {
+			looked, all = own, of
+		}
+	}
+	if looked > 0 && d.Scanning != nil {
+		d.Scanning(int(looked), int(all))
+	}
+}

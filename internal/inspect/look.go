@@ -1,0 +1,91 @@
+package inspect
+
+import (
+	"context"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// seen is what a node says about a key.
+type seen struct {
+	// Holder is empty if nobody has the key. Unless it is Ours, it may be secret, and serves only to
+	// compare the nodes.
+	Holder protocol.Value
+	Ours   bool          // this library has stored Holder
+	Name   string        // who the holder's process is; empty: unknown
+	Left   time.Duration // until the key expires
+	// Fence is that of the first holder of the last lease; later ones in its process have up to 127
+	// more. 0: unknown.
+	Fence   uint64
+	Slots   int      // of the semaphore with the key's name, if it is in use
+	Waiting int      // how many processes wait
+	Waiters []string // the names of the first ones, as far as they are known
+
+	NoLock bool        // something else is stored under the key
+	Err    *node.Error // why the node does not show the key
+}
+
+// lookKeys is how many keys one call of the script has: a server answers nobody else for about a
+// millisecond.
+const lookKeys = 128
+
+var lookScript = script("look")
+
+// look asks the server behind client who has keys, and who waits for them. within is as for scan.
+func look(ctx context.Context, client redis.Scripter, keys []string, within time.Duration) ([]seen, error) {
+	all := make([]seen, 0, len(keys))
+	for part := range slices.Chunk(keys, lookKeys) {
+		args := []any{within.Milliseconds()}
+		for _, key := range part {
+			args = append(args, key, node.FenceField(key))
+		}
+		reply, err := lookScript.Run(ctx, client, nil, args...).Slice()
+		if err != nil {
+			return nil, err
+		}
+		for _, result := range reply {
+			all = append(all, parseSeen(result))
+		}
+	}
+	return all, nil
+}
+
+// parseSeen reads what lua/look.lua replies for one key.
+func parseSeen(result any) seen {
+	if text, failed := result.(string); failed {
+		return seen{Err: node.ServerError(text)}
+	}
+	const firstWaiter = 7
+	fields, _ := result.([]any)
+	if len(fields) < firstWaiter {
+		return seen{NoLock: true}
+	}
+	left, _ := fields[0].(int64)
+	holder, _ := fields[1].(string)
+	name, _ := fields[3].(string)
+	counter, _ := fields[4].(string)
+	slots, _ := fields[5].(string)
+	waiting, _ := fields[6].(int64)
+	s := seen{
+		Holder:  protocol.Value(holder),
+		Ours:    fields[2] == int64(1),
+		Name:    protocol.ShownName(name),
+		Left:    time.Duration(left) * time.Millisecond,
+		Waiting: int(waiting),
+	}
+	ticks, _ := strconv.ParseUint(counter, 10, 64)
+	s.Fence = ticks * protocol.MaxHolders
+	s.Slots, _ = strconv.Atoi(slots)
+	for _, field := range fields[firstWaiter:] {
+		if name, _ := field.(string); name != "" {
+			s.Waiters = append(s.Waiters, protocol.ShownName(name))
+		}
+	}
+	return s
+}

@@ -1,0 +1,19 @@
+-- force: ends the lease on a key, whoever has it. It leaves alone what is not a lock.
+--
+-- KEYS   the key
+-- ARGV   the value that the key gets; the restart wait in ms
+--
+-- Replies who had the lease, if that is a client of this library, and otherwise ''.
+--
+-- Rules:
+--   R1  The key stays taken for as long as its holder may believe in the lease: until the key would
+--       have expired, and for a restart wait at most.
+--   R7  From now on, the holder's extends find another value.
+local holder, left = beginning(KEYS[1]), redis.call('PTTL', KEYS[1])
+if type(holder) ~= 'string' or not is_lock(holder, left, tonumber(ARGV[2])) then
+  return ''
+end
+local longest = string.match(redis.call('GET', 'quorumlock:meta') or '', '^%d+ (%d+)') or left
+-- One more millisecond, because Redis cuts the time that is left to whole ones.
+redis.call('SET', KEYS[1], ARGV[1], 'PX', string.format('%.0f', math.min(left + 1, longest * wait_per_ms / 1000)))
+return is_ours(holder) and holder or ''

@@ -1,0 +1,41 @@
+-- look: says who has keys, and who waits for them. It changes nothing.
+--
+-- ARGV   the restart wait in ms; then for each key its name and the field of its fence counter. They
+--        are no KEYS, so that a user who may not read one is told of the others.
+--
+-- Replies for each key the server's error; 0 if something is stored there that is not a lock; or
+--   {left, holder, ours, name, counter, slots, waiting, ...}
+--             left as PTTL says it; '' for no holder; 1 if this library has stored the holder; the
+--             name of the holder's process, or ''; the fence counter, or ''; the limit of the
+--             semaphore with the key's name, or ''; how many processes wait, for that semaphore as
+--             well; and the names of the first ones, or ''
+local within, anybody_waits = tonumber(ARGV[1]), redis.call('EXISTS', 'quorumlock:waiting') == 1
+
+local function look_at(key, field)
+  local holder = beginning(key)
+  if type(holder) == 'table' then
+    return string.find(holder.err, 'WRONGTYPE') and 0 or holder.err
+  end
+  local left = redis.call('PTTL', key)
+  if left ~= -2 and not is_lock(holder, left, within) then
+    return 0
+  end
+  local ours, slots = is_ours(holder), 'quorumlock:slot:{' .. key .. '}/'
+  local name = ours and queue().name_of(holder) or ''
+  local counter = ours and redis.call('HGET', 'quorumlock:fences', field) or ''
+  local limit = redis.call('GET', 'quorumlock:slots:' .. slots) or ''
+  local seen = {left, holder, ours and 1 or 0, name, counter, limit, 0}
+  for _, waiting in ipairs(anybody_waits and {queue().key_of(key), 'quorumlock:queue:' .. slots} or {}) do
+    seen[7] = seen[7] + redis.call('ZCARD', waiting)
+    for _, id in ipairs(redis.call('ZRANGE', waiting, 0, 9)) do
+      seen[#seen + 1] = redis.call('GET', 'quorumlock:name:' .. string.sub(id, 1, 13)) or ''
+    end
+  end
+  return seen
+end
+
+local reply = {}
+for i = 2, #ARGV, 2 do
+  reply[#reply + 1] = look_at(ARGV[i], ARGV[i + 1])
+end
+return reply

@@ -1,0 +1,34 @@
+package inspect
+
+import (
+	"cmp"
+	"embed"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+)
+
+//go:embed lua/*.lua
+var files embed.FS
+
+// script returns the script in lua/NAME.lua. It may use the functions of lua/locks.lua, and those of
+// package node's queue.lua.
+func script(name string) *redis.Script {
+	source := node.QueueSource()
+	for _, name := range []string{"locks", name} {
+		text, err := files.ReadFile("lua/" + name + ".lua")
+		if err != nil {
+			panic(err) // cannot happen: the file is embedded
+		}
+		source += string(text)
+	}
+	return redis.NewScript(source)
+}
+
+// within returns the time within which a key of another program must expire on a node, to count as
+// a lock: the restart wait, by the node's settings if it has any.
+func (d *Deployment) within(n Node) time.Duration {
+	return node.RestartWait(cmp.Or(n.maxTTL, d.cfg.Settings.MaxTTL))
+}

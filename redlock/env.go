@@ -1,0 +1,36 @@
+package redlock
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/access"
+)
+
+// DialEnv is like [Dial], for the nodes that the environment names. It reads the same variables as
+// the command redlock, so that a service and its scripts share one configuration:
+//
+//	REDLOCK_ADDRS          the addresses of the nodes, with commas between them; required
+//	REDLOCK_USER           the Redis user
+//	REDLOCK_PASSWORD_FILE  a file with the password, which each new connection reads again
+//	REDLOCK_PASSWORD       the password, if there is no such file
+//	REDLOCK_TLS            1 for TLS; REDLOCK_TLS_CA, _CERT, _KEY and _SERVER_NAME imply it
+//	REDLOCK_MAX_TTL        such as 10s, if cfg.MaxTTL is 0
+//	REDLOCK_DEPLOYMENT     if cfg.Deployment is empty
+//
+// A cfg.TLS implies TLS as well. DialEnv fails only for invalid input, and its errors contain no
+// password.
+func DialEnv(cfg Config) (*Locker, error) {
+	addrs, err := access.Settings{TLS: access.TLS{On: cfg.TLS != nil}}.Nodes()
+	if err != nil {
+		return nil, fmt.Errorf("redlock: %w", err)
+	}
+	if text := access.Getenv(access.MaxTTLVariable); text != "" && cfg.MaxTTL == 0 {
+		if cfg.MaxTTL, err = time.ParseDuration(text); err != nil {
+			return nil, fmt.Errorf("redlock: %s is %q; want a time such as 10s", access.MaxTTLVariable, text)
+		}
+	}
+	cfg.Deployment = cmp.Or(cfg.Deployment, access.Getenv(access.DeploymentVariable))
+	return Dial(addrs, cfg)
+}

@@ -1,0 +1,154 @@
+package runner
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/redlock"
+	"github.com/quorumlock/quorumlock/redlock/redlocktest"
+)
+
+// holding returns a run that holds the key "k" and extends its lease, and the steps of that run.
+func holding(t *testing.T, nodes *redlocktest.Nodes, ttl time.Duration) (*run, []step) {
+	t.Helper()
+	r := &run{Spec: Spec{Signal: syscall.SIGTERM}, log: func(string) {}, unusable: make(chan string, 1)}
+	r.cfg = redlock.Config{TTL: ttl, Observer: r.observer(), Logger: slog.New(slog.DiscardHandler)}
+	steps, err := newSteps(r.Spec, r.cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if r.lease, err = nodes.Locker(r.cfg).Lock(t.Context(), "k"); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(r.keepExtending(extendEvery(ttl, steps)))
+	return r, steps
+}
+
+// No step is due because of a pause of the nodes of a third of the TTL, whenever that begins.
+func TestCommandOutlivesAPause(t *testing.T) {
+	for _, ttl := range []time.Duration{500 * ms, 1600 * ms, 3200 * ms, 5000 * ms, 7200 * ms, 10000 * ms, 30000 * ms} {
+		t.Run(ttl.String(), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				nodes := redlocktest.Start(t, 1)
+				r, steps := holding(t, nodes, ttl)
+				watch := func(d time.Duration) {
+					for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(min(ttl/500, time.Until(end))) {
+						if left := r.lease.Left(); left <= steps[0].left {
+							t.Fatalf("the lease has %v left, and the first step is due at %v", left, steps[0].left)
+						}
+					}
+				}
+				for i := range time.Duration(20) {
+					nodes.Hang()
+					watch(ttl / 3)
+					nodes.Heal()
+					watch(ttl/4 + i*ttl/53) // so that each pause begins at another point
+				}
+			})
+		})
+	}
+}
+
+// The lease is extended in time also with the longest --kill-after, and with --on-lost warn.
+func TestExtendEvery(t *testing.T) {
+	for want, spec := range map[string]Spec{
+		"479ms":  {Signal: syscall.SIGTERM},
+		"166ms":  {Signal: syscall.SIGTERM, KillAfter: 3250 * ms},
+		"1.104s": {},
+	} {
+		steps, err := newSteps(spec, redlock.Config{TTL: 10 * time.Second})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := extendEvery(10*time.Second, steps).Round(ms); got.String() != want {
+			t.Errorf("%+v: got %v, want %s", spec, got, want)
+		}
+	}
+}
+
+// A lease counts as ended by force, whatever a minority of the nodes does. It does not if another
+// client may get the key at once.
+func TestEndedByForce(t *testing.T) {
+	type faults = *redlocktest.Nodes
+	for name, c := range map[string]struct {
+		nodes         int
+		before, after func(faults) // the force; may be nil
+		forced        []int
+		deleted       []int
+		want          bool
+	}{
+		"one node":         {nodes: 1, forced: []int{0}, want: true},
+		"all up":           {nodes: 3, forced: []int{0, 1, 2}, want: true},
+		"one down before":  {nodes: 3, before: func(n faults) { n.Kill(2); n.Slow(ms, 1) }, forced: []int{0, 1}, want: true},
+		"one down after":   {nodes: 3, after: func(n faults) { n.Kill(0) }, forced: []int{0, 1, 2}, want: true},
+		"one hangs before": {nodes: 3, before: func(n faults) { n.Hang(2) }, forced: []int{0, 1}, want: true},
+		"one hangs after":  {nodes: 3, after: func(n faults) { n.Hang(2) }, forced: []int{0, 1}, want: true},
+		"one of four down": {nodes: 4, before: func(n faults) { n.Kill(3) }, forced: []int{0, 1, 2}, want: true},
+		"two of five away": {nodes: 5, before: func(n faults) { n.Kill(0); n.Hang(1) }, forced: []int{2, 3, 4}, want: true},
+		"deleted":          {nodes: 3, deleted: []int{0, 1, 2}},
+		"one forced, one expired": {nodes: 3, forced: []int{0},
+			before: func(n faults) { n.Disconnect(1); time.Sleep(redlock.DefaultTTL) }, after: func(n faults) { n.Heal() }},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				nodes := redlocktest.Start(t, c.nodes)
+				r, _ := holding(t, nodes, redlock.DefaultTTL)
+				clients := nodes.Clients()
+				if c.before != nil {
+					c.before(nodes)
+				}
+				time.Sleep(3 * time.Second)
+				var errs []error
+				for _, i := range c.forced {
+					_, err := node.Force(t.Context(), clients[i], "k", "ann")
+					errs = append(errs, err)
+				}
+				for _, i := range c.deleted {
+					errs = append(errs, clients[i].Del(t.Context(), "k").Err())
+				}
+				if err := errors.Join(errs...); err != nil {
+					t.Fatal(err)
+				}
+				if c.after != nil {
+					c.after(nodes)
+				}
+				<-r.lease.Done()
+				got, why := r.endedByForce(), r.why("", 0)
+				if got != c.want || strings.HasPrefix(why, "lease lost on the nodes: unlocked by force by ann") != c.want {
+					t.Errorf("got %t, want %t; the reason is %q", got, c.want, why)
+				}
+			})
+		})
+	}
+}
+
+// Lines keep their order. While the writer blocks, add does not, and lines that do not fit are
+// counted.
+func TestMessages(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var got []string
+		unblock := make(chan struct{})
+		m := newMessages(func(line string) {
+			<-unblock
+			got = append(got, line)
+		})
+		for i := range 1 + maxMessages + 3 {
+			m.add(fmt.Sprint(i))
+			synctest.Wait()
+		}
+		if m.flush() {
+			t.Error("flush says that all is written while the writer blocks")
+		}
+		close(unblock)
+		if !m.flush() || len(got) != maxMessages+2 || got[maxMessages] != fmt.Sprint(maxMessages) || !strings.HasSuffix(got[maxMessages+1], ": 3") {
+			t.Errorf("got %q", got)
+		}
+	})
+}

@@ -6,14 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
-
-	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/node"
-	"github.com/quorumlock/quorumlock/quorum"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -51,12 +47,13 @@ const NoName = "-"
 // operator is one who changes the nodes.
 type operator struct {
 	*Deployment
-	to   []*redis.Options
+	to   []string // the addresses of the next nodes; none: the nodes stay
 	next node.Settings
 	step func(Step)
 
-	said   string
-	saidAt time.Time
+	approved string // the plan that Approve was asked about
+	said     string // the text of the last wait
+	saidAt   time.Time
 }
 
 // Change replaces the nodes and the settings of the deployment while clients run (R10), and tells
@@ -73,12 +70,21 @@ func (d *Deployment) Change(ctx context.Context, to []string, next node.Settings
 	if err != nil {
 		return err
 	}
+	o := &operator{Deployment: d, next: next, step: step}
+	for _, option := range options {
+		o.to = append(o.to, node.Addr(option))
+	}
+	// If the change cannot begin, it says why below. One that is under way is completed anyway.
+	if m, all := d.group.Check(ctx); m.List != nil && m.Confirmed(all) {
+		if err := o.plan(ctx, m); err != nil && (m.List.Next == nil || o.approved != "") {
+			return err
+		}
+	}
 	l, err := d.Dial()
 	if err != nil {
 		return err
 	}
 	defer l.Close()
-	o := &operator{Deployment: d, to: options, next: next, step: step}
 	// The lock is lost if this machine was paused, or too few nodes granted locks for a while.
 	for lost := false; ; lost = true {
 		lease, err := l.TryLock(ctx, node.ChangeKey)
@@ -102,16 +108,21 @@ func (d *Deployment) Change(ctx context.Context, to []string, next node.Settings
 	}
 }
 
+// waiting is what a change waits for.
+type waiting struct {
+	text   string
+	detail string        // it may change all the time
+	left   time.Duration // 0: that is not known
+}
+
 // wait says what the change waits for, again every 10 s, and pauses.
-func (d *operator) wait(ctx context.Context, text string, left time.Duration) error {
-	digit := func(r rune) bool { return '0' <= r && r <= '9' }
-	kind := strings.Join(strings.FieldsFunc(text, digit), "") // how long it takes changes all the time
-	if kind != d.said || time.Since(d.saidAt) >= 10*time.Second {
-		d.step(Step{Text: text, Left: left})
-		d.said, d.saidAt = kind, time.Now()
+func (d *operator) wait(ctx context.Context, w waiting) error {
+	if w.text != d.said || time.Since(d.saidAt) >= 10*time.Second {
+		d.step(Step{Text: w.text + w.detail, Left: w.left})
+		d.said, d.saidAt = w.text, time.Now()
 	}
 	select {
-	case <-time.After(min(max(left, time.Second), 5*time.Second)):
+	case <-time.After(min(max(w.left, time.Second), 5*time.Second)):
 		return nil
 	case <-ctx.Done():
 		return context.Cause(ctx)
@@ -136,24 +147,23 @@ func (d *operator) change(ctx context.Context, lease *redlock.Lease) (err error)
 		case ctx.Err() != nil:
 			return context.Cause(ctx)
 		case !m.Confirmed(all) && begun: // some may be back soon, while the lock lasts
-			_ = d.wait(ctx, d.missing(m, all), 0)
+			_ = d.wait(ctx, d.missing(m, all))
 			continue
 		case !m.Confirmed(all):
-			return errors.New(d.missing(m, all))
+			missing := d.missing(m, all)
+			return errors.New(missing.text + missing.detail)
 		case m.List == nil:
 			return errors.New("the nodes have no list yet, which they get when all of them answer: if one is gone for good, start an empty server at its address")
 		case m.List.Next == nil:
 			if nodes == nil {
-				if nodes, err = d.prepare(ctx, m.List); err != nil {
+				if nodes, err = d.prepare(ctx, m); err != nil {
 					return err
 				}
 			}
-			present := m.Settings()
-			next := node.Settings{MaxTTL: cmp.Or(d.next.MaxTTL, present.MaxTTL), Deployment: cmp.Or(d.next.Deployment, present.Deployment)}
-			if next.Deployment == NoName {
-				next.Deployment = ""
-			}
-			if list = m.List.Begin(number, nodes, present, next); list == nil {
+			if list = m.List.Begin(number, nodes, m.Settings(), d.settingsAfter(m)); list == nil {
+				if refilled := d.Refill(ctx); refilled.Keys > 0 {
+					d.step(Step{Text: refilled.String()})
+				}
 				if old = without(old, nodes); len(old) > 0 {
 					d.step(Step{Text: fmt.Sprintf("stop the nodes that were removed: %v", &node.List{Nodes: old})})
 				}
@@ -163,7 +173,7 @@ func (d *operator) change(ctx context.Context, lease *redlock.Lease) (err error)
 				d.step(Step{Text: why.Error()})
 			}
 		default:
-			if err := d.finish(ctx, m.List); err != nil {
+			if err := d.finish(ctx, m); err != nil {
 				return err
 			}
 			list = m.List.End()
@@ -177,99 +187,93 @@ func (d *operator) change(ctx context.Context, lease *redlock.Lease) (err error)
 	}
 }
 
+// settingsAfter returns the settings that the deployment has after the change.
+func (d *operator) settingsAfter(m *node.Members) node.Settings {
+	present := m.Settings()
+	next := node.Settings{MaxTTL: cmp.Or(d.next.MaxTTL, present.MaxTTL), Deployment: cmp.Or(d.next.Deployment, present.Deployment)}
+	if next.Deployment == NoName {
+		next.Deployment = ""
+	}
+	return next
+}
+
 // missing says which nodes a change lacks.
-func (d *Deployment) missing(m *node.Members, all []node.Health) string {
-	text := "too few nodes answer, or grant locks"
+func (d *Deployment) missing(m *node.Members, all []node.Health) waiting {
+	w := waiting{text: "too few nodes answer, or grant locks"}
 	for _, n := range d.status(m, all).Nodes {
 		if !n.Grants {
-			text += "; " + n.Addr + ": " + n.Error
+			w.detail += "; " + n.Addr + ": " + n.Error
 		}
 	}
-	return text
+	return w
 }
 
 func has(nodes []node.Member, id string) bool {
 	return slices.ContainsFunc(nodes, func(m node.Member) bool { return m.ID == id })
 }
 
-// without returns nodes, which it may change, without the others.
+// without returns nodes without the others.
 func without(nodes, others []node.Member) []node.Member {
-	return slices.DeleteFunc(nodes, func(m node.Member) bool { return has(others, m.ID) })
-}
-
-// prepare waits until all servers can be nodes. It returns them as members. The present ones may be
-// down.
-func (d *operator) prepare(ctx context.Context, list *node.List) (nodes []node.Member, err error) {
-	if len(d.to) == 0 {
-		return list.Nodes, nil
-	}
-	var given []string
-	for _, o := range d.to {
-		given = append(given, node.Addr(o))
-	}
-	if at := slices.IndexFunc(given, node.IsLocal); at >= 0 && slices.ContainsFunc(slices.Concat(list.Addrs(), given), func(addr string) bool { return !node.IsLocal(addr) }) {
-		return nil, fmt.Errorf("%s means another server on each machine: give the address that all clients can use", given[at])
-	}
-	held, err := d.group.Held(ctx)
-	if err != nil {
-		return nil, err
-	}
-	for first := true; ; first = false {
-		var longest time.Duration
-		var failed []error
-		nodes = nil
-		for _, addr := range given {
-			m, wait, err := d.group.Prepare(ctx, addr, held)
-			if why, _ := errors.AsType[*node.Error](err); why != nil && why.Check == "" { // no answer
-				if at := slices.IndexFunc(list.Nodes, func(old node.Member) bool { return slices.Contains(old.Addrs, addr) }); at >= 0 {
-					m, err = list.Nodes[at], nil
-				}
-			}
-			switch {
-			case err != nil:
-				failed = append(failed, fmt.Errorf("%s: %w", addr, err))
-			case has(nodes, m.ID):
-				failed = append(failed, fmt.Errorf("%s: the same server as another one of them", addr))
-			}
-			nodes, longest = append(nodes, m), max(longest, wait)
-		}
-		if all, most := len(list.Nodes)+len(without(slices.Clone(nodes), list.Nodes)), quorum.MaxNodes; all > most {
-			return nil, fmt.Errorf("%d nodes now and %d then: at most %d together", len(list.Nodes), len(nodes), most)
-		}
-		slices.SortFunc(nodes, func(a, b node.Member) int { return strings.Compare(a.ID, b.ID) })
-		err := errors.Join(failed...)
-		if err != nil && first || err == nil && longest == 0 {
-			return nodes, err
-		}
-		text := "new nodes are in their restart wait; clients go on with the old nodes"
-		if err != nil {
-			text = strings.ReplaceAll(err.Error(), "\n", "; ")
-		}
-		if err := d.wait(ctx, text, longest); err != nil {
-			return nil, err
-		}
-	}
+	return slices.DeleteFunc(slices.Clone(nodes), func(m node.Member) bool { return has(others, m.ID) })
 }
 
 // finish waits until the next nodes of the list can count alone.
-func (d *operator) finish(ctx context.Context, list *node.List) error {
-	both := fmt.Sprintf("both lists count until all leases are on the new nodes, %v: a lock needs a majority of each list", list)
-	if slices.EqualFunc(list.Nodes, list.Next, func(a, b node.Member) bool { return a.ID == b.ID }) {
+func (d *operator) finish(ctx context.Context, m *node.Members) error {
+	both := fmt.Sprintf("both lists count until all leases are on the new nodes, %v: a lock needs a majority of each list", m.List)
+	if slices.EqualFunc(m.List.Nodes, m.List.Next, func(a, b node.Member) bool { return a.ID == b.ID }) {
 		both = "waits until every lease has the new settings"
 	}
+	var early *stock // the locks at the beginning; nil until enough nodes have shown them
 	for {
-		text, left := both, d.group.SpreadIn(ctx)
-		if left == 0 {
-			text = d.group.Carry(ctx)
-			m, all := d.group.Check(ctx)
-			if s := d.status(m, all); text == "" && s.Granting < s.Need {
-				text = d.missing(m, all) // without the old ones, nobody might get a lock
-			} else if text == "" {
-				return context.Cause(ctx) // if it has ended, some keys may be missing
+		if early == nil {
+			if s := takeStock(ctx, m); s.incomplete(m.Present()) == nil {
+				early = &s
 			}
 		}
-		if err := d.wait(ctx, text, left); err != nil {
+		w := waiting{text: both, left: d.group.SpreadIn(ctx)}
+		if w.left == 0 {
+			w = d.carry(ctx, early)
+		}
+		if w.text == "" {
+			return context.Cause(ctx) // if it has ended, some keys may be missing
+		}
+		if err := d.wait(ctx, w); err != nil {
 			return err
 		}
 	}
+}
+
+// carry copies what nobody extends to the next nodes, which have all leases by now. It returns why
+// they cannot count alone yet, or nothing.
+//
+// Clients of revision b3b8feb do not follow the list. They get no new locks, but may go on extending
+// those that they had. Nothing tells their keys from other programs' that expire soon, except that:
+// so the change waits until none of the early ones is left.
+func (d *operator) carry(ctx context.Context, early *stock) waiting {
+	m := d.group.Members.Load()
+	if m.List.Next == nil { // another operator has ended the change
+		return waiting{}
+	}
+	s := takeStock(ctx, m)
+	if err := s.incomplete(m.Present()); err != nil {
+		return waiting{text: "the keys of the old nodes cannot be copied", detail: ": " + err.Error()}
+	}
+	for l, at := range s.locks {
+		_, isEarly := cmp.Or(early, &s).locks[l]
+		if isEarly && l.owner.OwnerID() != "" && !l.owner.FollowsList() && m.Present().Won(at.nodes|s.unknown) {
+			return waiting{text: "a key is held by a client that does not follow: upgrade it, or stop it", detail: fmt.Sprintf(": %q", l.key)}
+		}
+	}
+	copied := m.Copy(ctx, s.keys(func(at places) bool { return at.nodes != m.Rule.Members() }), true)
+	switch {
+	case !m.Present().Won(^copied.Unknown):
+		return waiting{text: "the keys of the old nodes cannot be copied", detail: ": " + copied.Err.Error()}
+	case copied.Weak != "":
+		return waiting{text: "too few of the next nodes have a key that is held", detail: fmt.Sprintf(": %q", copied.Weak)}
+	}
+	m, all := d.group.Check(ctx)
+	if status := d.status(m, all); status.Granting < status.Need {
+		return d.missing(m, all) // without the old ones, nobody might get a lock
+	}
+	return waiting{}
 }

@@ -7,14 +7,11 @@ import (
 	"encoding/json"
 	"fmt"
 	"slices"
-	"strings"
-	"sync"
 	"time"
 
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/clock"
-	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
@@ -29,9 +26,6 @@ const (
 	Outdated    = "redlock: the addresses of this client are out of date"
 	ShortMaxTTL = "redlock: raise the MaxTTL of this client to that of the nodes"
 )
-
-// limitPrefix begins the names of keys that have the limit of a semaphore.
-const limitPrefix = Prefix + "slots:"
 
 // Adopt makes list the group's own, if it is newer. Then the group passes it on, as every client
 // does.
@@ -96,81 +90,91 @@ func (l *List) on(all []Health) (nodes quorum.Set) {
 	return nodes
 }
 
-// Prepare looks at a server that is to be a node, and returns it as a member. If it is new, it
-// begins to wait, so that it grants locks by the time at which it becomes a node. wait is what is
-// left of that. It also gets the present list: without one, it could become a deployment of its own
-// if the change does not go on.
+// Connect returns a client for a server that need not be a node. It is reached as the nodes are.
+func (g *Group) Connect(ctx context.Context, addr string) *redis.Client {
+	return Connect(ctx, g.optionsFor(addr), g.cfg.Timeout)
+}
+
+// Examine returns a server as a member, or why it cannot be a node. It changes nothing: a new
+// server has no id yet.
 //
 // A server that is a node already is returned as the list has it. It must not have moved: whoever
 // started an empty server at the old address could give that the same id, and one node would vote
 // twice.
-//
-// held are the keys of some locks, which clients must be able to lock there as well.
-func (g *Group) Prepare(ctx context.Context, addr string, held []string) (m Member, wait time.Duration, err error) {
-	n, list := &Node{addr: addr, cfg: g.cfg, client: Connect(ctx, g.optionsFor(addr), g.cfg.Timeout)}, g.Members.Load().List
+func (g *Group) Examine(ctx context.Context, addr string) (Member, error) {
+	m := g.Members.Load()
+	n := &Node{addr: addr, cfg: g.cfg, client: g.Connect(ctx, addr)}
 	defer n.client.Close()
-	info, err := ReadInfo(ctx, n.client, g.Members.Load().stored, Update{})
+	info, err := ReadInfo(ctx, n.client, m.stored, Update{})
 	if err != nil {
-		return m, 0, Explain(err, g.cfg.Timeout)
+		return Member{}, Explain(err, g.cfg.Timeout)
 	}
-	if why := cmp.Or(info.cannotVote(), list.otherDeployment(info)); why != nil {
-		return m, 0, why
-	} else if why := n.SeveralServers(ctx, n.client, info); why != nil {
-		return m, 0, why
+	if why := cmp.Or(info.cannotVote(), m.List.otherDeployment(info)); why != nil {
+		return Member{}, why
 	}
-	if at := slices.IndexFunc(list.Nodes, func(m Member) bool { return m.ID == info.id }); at >= 0 {
-		if m = list.Nodes[at]; !slices.Contains(m.Addrs, addr) && !slices.ContainsFunc(m.Addrs, func(known string) bool { return g.leads(ctx, known, info) }) {
-			return m, 0, &Error{Check: "list", Permanent: true, text: fmt.Sprintf("has the data of the node at %s: start it empty", m.Addrs[0])}
+	if why := n.SeveralServers(ctx, n.client, info); why != nil {
+		return Member{}, why
+	}
+	present := m.List.Remaining()
+	if at := slices.IndexFunc(present, func(known Member) bool { return known.ID == info.id }); at >= 0 {
+		known := present[at]
+		if !slices.Contains(known.Addrs, addr) && !slices.ContainsFunc(known.Addrs, func(old string) bool { return g.leads(ctx, old, info) }) {
+			return Member{}, &Error{Check: "list", Permanent: true, text: fmt.Sprintf("has the data of the node at %s: start it empty", known.Addrs[0])}
 		}
-		return m, 0, nil
+		return known, nil
 	}
-	if info.list == nil {
-		text, _ := json.Marshal(list) // cannot fail: there are only numbers and strings
+	if ahead := time.Until(time.UnixMicro(info.Clock)) - g.clocksAhead(); ahead > MaxAhead {
+		return Member{}, aheadError(ahead)
+	}
+	return Member{ID: info.id, Addrs: []string{addr}}, nil
+}
+
+// clocksAhead returns how far the median of the nodes' clocks is ahead of this machine's.
+func (g *Group) clocksAhead() time.Duration {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	var all []time.Duration
+	for _, v := range g.views {
+		if v.info.Clock > 0 && v.memberID != "" {
+			all = append(all, time.Until(time.UnixMicro(v.info.Clock))+clock.Now().Sub(v.at))
+		}
+	}
+	if all == nil {
+		return 0
+	}
+	slices.Sort(all)
+	return all[(len(all)-1)/2]
+}
+
+// Prepare returns a server that [Group.Examine] accepts as a member. If it is new, it begins to
+// wait, so that it grants locks by the time at which it becomes a node. wait is what is left of
+// that. It also gets the present list: without one, it could become a deployment of its own if the
+// change does not go on.
+func (g *Group) Prepare(ctx context.Context, addr string) (_ Member, wait time.Duration, _ error) {
+	m := g.Members.Load()
+	client := g.Connect(ctx, addr)
+	defer client.Close()
+	info, err := ReadInfo(ctx, client, m.stored, Update{})
+	if at := slices.IndexFunc(m.List.Nodes, func(known Member) bool { return known.ID == info.id }); at >= 0 {
+		return m.List.Nodes[at], 0, nil
+	}
+	if err == nil && info.list == nil {
+		text, _ := json.Marshal(m.List) // cannot fail: there are only numbers and strings
 		update := Update{Settings: true, From: info.nodes, Nodes: cmp.Or(info.id, rand.Text()) + " " + string(text)}
-		if info, err = ReadInfo(ctx, n.client, g.Members.Load().stored, update); err != nil {
-			return m, 0, Explain(err, g.cfg.Timeout)
-		}
+		info, err = ReadInfo(ctx, client, m.stored, update)
 	}
-	seen, err := Look(ctx, n.client, held)
 	if err != nil {
-		return m, 0, Explain(err, g.cfg.Timeout)
+		return Member{}, 0, Explain(err, g.cfg.Timeout)
 	}
-	for i, s := range seen {
-		if s.Err != nil && Explain(s.Err, 0).Check == "acl" {
-			return m, 0, &Error{Check: "acl", Permanent: true, text: fmt.Sprintf("clients lock %q now, and could not do so there: %v", held[i], Explain(s.Err, 0))}
-		}
-	}
-	return Member{ID: info.id, Addrs: []string{n.addr}}, info.RestartWait(), nil
+	return Member{ID: info.id, Addrs: []string{addr}}, info.RestartWait(), nil
 }
 
 // leads reports whether an address leads to the server that has given info.
 func (g *Group) leads(ctx context.Context, addr string, info Info) bool {
-	client := Connect(ctx, g.optionsFor(addr), g.cfg.Timeout)
+	client := g.Connect(ctx, addr)
 	defer client.Close()
 	found, err := ReadInfo(ctx, client, g.Members.Load().stored, Update{})
 	return err == nil && found.id == info.id && found.Run == info.Run
-}
-
-// Held returns the keys of some locks that are held now. It fails if a majority does not let this
-// Redis user see all keys: then [Group.Carry] could not end the change.
-func (g *Group) Held(ctx context.Context) (keys []string, err error) {
-	names, shown := g.Locks(ctx, "")
-	m := g.Members.Load()
-	found, unknown, err := m.look(ctx, names)
-	for i, why := range shown.Errs {
-		if why != nil && Explain(why, 0).Check == "acl" { // a node that is busy may show its keys later
-			unknown, err = unknown.With(i), fmt.Errorf("%s: %w", m.Nodes[i].addr, why)
-		}
-	}
-	if !m.Rule.Won(^unknown) {
-		return nil, err
-	}
-	for l := range found {
-		if len(keys) < lookKeys {
-			keys = append(keys, l.key)
-		}
-	}
-	return keys, nil
 }
 
 // SpreadIn returns how long it takes until every lease knows the present list: until a majority of
@@ -193,102 +197,10 @@ func (g *Group) SpreadIn(ctx context.Context) (left time.Duration) {
 				}
 			}
 		}
-		old := quorum.Majorities(m.halves[0], 0)
+		old := m.Present()
 		if known &= now; !old.Won(known) {
 			return max(time.Second, quorum.Least(old, waits))
 		}
 	}
 	return 0
-}
-
-// lock is a key, and who has it.
-type lock struct {
-	key   string
-	owner protocol.Value
-}
-
-// Carry copies to the next nodes what nobody extends: the keys of tickets and of jobs that run
-// once, and the limits of semaphores. It returns why the next nodes cannot count alone yet, or "".
-//
-// Call it after SpreadIn: then the next nodes have all other leases, except those of clients of
-// revision b3b8feb, which do not follow the list.
-func (g *Group) Carry(ctx context.Context) (why string) {
-	m := g.Members.Load()
-	if m.List.Next == nil {
-		return ""
-	}
-	keys, shown := g.Locks(ctx, "")
-	for _, key := range keys {
-		if strings.HasPrefix(key, slotPrefix) {
-			keys = append(keys, limitPrefix+key[:strings.LastIndexByte(key, '/')+1])
-		}
-	}
-	old, next := quorum.Majorities(m.halves[0], 0), quorum.Majorities(m.halves[1], 0)
-	found, unknown, err := m.look(ctx, keys)
-	if !old.Won(shown.Set &^ unknown) {
-		why, err = "too few of the old nodes show which keys they have", cmp.Or(err, cmp.Or(shown.Errs...))
-		if err != nil {
-			why += "; " + err.Error()
-		}
-		return why
-	}
-	for l, at := range found {
-		follows := strings.HasPrefix(l.key, limitPrefix) || l.owner.Ticket() || l.owner.Over() || l.owner.FollowsList()
-		switch {
-		case next.Won(at.nodes) || !old.Won(at.nodes|unknown):
-		case follows:
-			missing := m.halves[1] &^ at.nodes
-			missing.Each(func(i int) { m.Nodes[i].client.SetNX(ctx, l.key, string(l.owner), at.left) })
-			now, unknown, _ := m.look(ctx, []string{l.key})
-			switch {
-			case !old.Won(now[l].nodes | unknown): // released meanwhile
-				r := KnownOwner(string(l.owner), l.key).Release(at.left, nil)
-				r.Sent = clock.Now()
-				missing.Each(func(i int) { m.Nodes[i].Send(r) })
-			case !next.Won(now[l].nodes): // others who try to get the key have it there for a moment
-				why = fmt.Sprintf("%q is held, and too few of the next nodes have its key yet", l.key)
-			}
-		case l.owner.OwnerID() != "" && at.left <= RestartWait(g.maxTTL()):
-			why = fmt.Sprintf("%q is held by a client that does not follow: upgrade it, or stop it", l.key)
-		}
-	}
-	return why
-}
-
-// places are the nodes that have a lock, and for how long.
-type places struct {
-	nodes quorum.Set
-	left  time.Duration
-}
-
-// look returns which of the keys are locked, and the limits of semaphores among them. unknown are
-// the nodes that do not show all of these keys, and err is why one of them does not.
-func (m *Members) look(ctx context.Context, keys []string) (found map[lock]places, unknown quorum.Set, err error) {
-	found = make(map[lock]places)
-	var mu sync.Mutex // guards found
-	errs := m.each(func(i int, client *redis.Client) (err error) {
-		for part := range slices.Chunk(keys, lookKeys) { // other programs may have long values there
-			seen, failed := Look(ctx, client, part)
-			if failed != nil {
-				return failed
-			}
-			mu.Lock()
-			for at, s := range seen {
-				l := lock{part[at], s.Holder}
-				if s.Err != nil && Explain(s.Err, 0).Check == "acl" {
-					err = fmt.Errorf("this Redis user may not read %q: use one that may read all keys", l.key)
-				} else if s.Left > 0 && !s.Holder.Reserved() && (s.Holder.Notifies() || strings.HasPrefix(l.key, limitPrefix)) {
-					found[l] = places{nodes: found[l].nodes.With(i), left: max(found[l].left, s.Left)}
-				}
-			}
-			mu.Unlock()
-		}
-		return err
-	})
-	for _, n := range m.Voters {
-		if why := errs[n.Index]; why != nil {
-			unknown, err = unknown.With(n.Index), fmt.Errorf("%s: %w", n.addr, why)
-		}
-	}
-	return found, unknown, err
 }

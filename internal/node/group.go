@@ -24,28 +24,32 @@ type Group struct {
 	given      []*redis.Options
 	Members    atomic.Pointer[Members] // the present ones; only the Group stores them
 	background sync.WaitGroup          // goroutines for which Close waits
+	open       context.Context         // ends when Close begins
+	end        context.CancelFunc
 	// lastPause has one value: the last pause of this machine. A node takes it out while it finds out
 	// whether there was another one. A mutex would not do: time does not go on in a testing/synctest
 	// bubble while a goroutine waits for one.
 	lastPause chan pause
 
 	mu        sync.Mutex
-	views     []view          // guarded by mu; by index; a node that is down keeps its last one
-	heard     quorum.Set      // guarded by mu; nodes that have answered, or could not
-	settled   bool            // guarded by mu; it is known which nodes may vote
-	news      chan struct{}   // guarded by mu; closed when a node answers or fails; nil: nobody waits
-	unsaved   unsaved         // guarded by mu; all that the nodes have told
-	warned    map[string]bool // guarded by mu; what the logger was told about this client's settings
-	closed    bool            // guarded by mu
-	leaving   []*Node         // guarded by mu; they are no members any more, and are to be closed
-	confirmed clock.Instant   // guarded by mu; when a node of this deployment has answered last
-	proposed  *List           // guarded by mu; the list of an operator, if this client is one
-	idleTimer *time.Timer     // guarded by mu; calls askIdle
+	views     []view                  // guarded by mu; by index; a node that is down keeps its last one
+	heard     quorum.Set              // guarded by mu; nodes that have answered, or could not
+	settled   bool                    // guarded by mu; it is known which nodes may vote
+	news      chan struct{}           // guarded by mu; closed when a node answers or fails; nil: nobody waits
+	unsaved   unsaved                 // guarded by mu; all that the nodes have told
+	warned    map[string]bool         // guarded by mu; what the logger was told about this client's settings
+	closed    bool                    // guarded by mu
+	leaving   []*Node                 // guarded by mu; they are no members any more, and are to be closed
+	confirmed clock.Instant           // guarded by mu; when a node of this deployment has answered last
+	proposed  *List                   // guarded by mu; the list of an operator, if this client is one
+	missed    map[string]clock.Window // guarded by mu; see CopyLater; nil while copyMissed does not run
+	idleTimer *time.Timer             // guarded by mu; calls askIdle
 }
 
 // Open returns a Group that begins with the nodes that options lead to. It does not connect yet.
 func Open(options []*redis.Options, cfg Config) *Group {
 	g := &Group{given: options, lastPause: make(chan pause, 1), warned: make(map[string]bool)}
+	g.open, g.end = context.WithCancel(context.Background())
 	g.lastPause <- pause{}
 	g.background.Add(1) // until Close: Wait must not meet the first goroutine
 	cfg.group = g
@@ -89,6 +93,7 @@ func (g *Group) Close(ctx context.Context) (m *Members, errs []error) {
 	}
 	views := slices.Clone(g.views)
 	g.mu.Unlock()
+	g.end()
 	m = g.Members.Load()
 	errs = make([]error, len(m.Nodes))
 	var done atomic.Uint64 // a quorum.Set
@@ -300,6 +305,7 @@ func (g *Group) newestMembers() *Members {
 	g.assign(next)
 	next.Rule = quorum.Majorities(next.halves[0], next.halves[1])
 	for i, n := range next.Nodes {
+		next.ids = append(next.ids, g.views[i].memberID)
 		if next.Rule.Members().Has(i) {
 			next.Voters = append(next.Voters, n)
 		}

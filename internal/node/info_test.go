@@ -236,7 +236,7 @@ func begin(t *testing.T, all map[rune]*memory.Node) *node.Group {
 	m, _ := g.Check(t.Context())
 	var next []node.Member
 	for _, addr := range []string{"d:6379", "e:6379", "f:6379"} {
-		member, _, err := g.Prepare(t.Context(), addr, nil)
+		member, _, err := g.Prepare(t.Context(), addr)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -376,10 +376,10 @@ func TestCarryLimit(t *testing.T) {
 			t.Fatal(err)
 		}
 		operator := begin(t, all)
-		why := operator.Carry(t.Context())
+		why := operator.Members.Load().Copy(t.Context(), []string{lease.Key()}, true).Weak
 		end(t, operator)
 		if _, err := locker(t, all, "def", "").Semaphore("s", 3).TryAcquire(t.Context()); why != "" || err == nil || !strings.Contains(err.Error(), "a limit of 2") {
-			t.Errorf("got %q from Carry, and %v from a semaphore with another limit", why, err)
+			t.Errorf("got %q from Copy, and %v from a semaphore with another limit", why, err)
 		}
 	})
 }

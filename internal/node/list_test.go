@@ -401,3 +401,52 @@ func TestLoadBalancer(t *testing.T) {
 		}
 	})
 }
+
+// Answers from before a node has lost its data do not confirm the list that it gets back.
+func TestEarlierAnswersConfirmNoList(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := servers(t, "abc")
+		l := locker(t, all, "abc", "")
+		mustInit(t, l)
+		time.Sleep(time.Second)
+		all['a'].SetFault(memory.Cut)
+		all['b'].SetFault(memory.Cut)
+		all['c'].Restart(true)
+		_, _ = l.Check(t.Context())
+		if list, err := all['c'].Get("quorumlock:nodes"); err == nil {
+			t.Errorf("the node has got %s", list)
+		}
+	})
+}
+
+// A name has led to another member when the connection for requests was opened, and is right again
+// when Check looks. That member still has only one vote.
+func TestConnectionToAnotherMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := servers(t, "abc")
+		to := options(all, "abc", "")
+		var behindB atomic.Pointer[memory.Node]
+		behindB.Store(all['b'])
+		to[1].Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			return behindB.Load().Connect(ctx, network, addr)
+		}
+		l := lockerTo(t, to...)
+		mustInit(t, l)
+		first, _ := l.Lock(t.Context(), "first")
+		synctest.Wait()
+		behindB.Store(all['c'])
+		all['b'].Reset()
+		_ = first.Unlock(t.Context()) // opens the connection
+		synctest.Wait()
+		behindB.Store(all['b'])
+		all['a'].SetFault(memory.Cut)
+		_, _ = l.Check(t.Context())
+		n := len(all['b'].Keys())
+		for range 20 {
+			if _, err := l.TryLock(t.Context(), "key"); err == nil && len(all['b'].Keys()) == n {
+				t.Fatal("got a lock from one server")
+			}
+			time.Sleep(10 * time.Millisecond)
+		}
+	})
+}

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/quorumlock/quorumlock/quorum"
@@ -16,12 +17,31 @@ type Members struct {
 	Number int64         // of the list; 0 if that is not known
 	MaxTTL time.Duration // the longest TTL that the nodes allow
 
+	ids    []string      // by index: the ids of the members; empty for other nodes, and without a list
 	halves [2]quorum.Set // the nodes in List.Nodes and List.Next
 	stored Settings      // what nodes with this list store
 }
 
 // maxTTL returns the longest TTL of any client.
 func (g *Group) maxTTL() time.Duration { return g.Members.Load().stored.MaxTTL }
+
+// ID returns the id that the list has for a node; "" if it has none.
+func (m *Members) ID(node int) string {
+	if node >= len(m.ids) {
+		return ""
+	}
+	return m.ids[node]
+}
+
+// Present returns the rule of the nodes that counted before a change that is under way.
+func (m *Members) Present() quorum.Rule {
+	return quorum.Majorities(cmp.Or(m.halves[0], m.Rule.Members()), 0)
+}
+
+// remaining returns the rule of the nodes that count when a change that is under way is over.
+func (m *Members) remaining() quorum.Rule {
+	return quorum.Majorities(cmp.Or(m.halves[1], m.Rule.Members()), 0)
+}
 
 // RestartWait returns for how long a node grants no locks after it may have forgotten some.
 func (m *Members) RestartWait() time.Duration { return RestartWait(m.stored.MaxTTL) }

@@ -350,3 +350,30 @@ func TestLateRead(t *testing.T) {
 		t.Errorf("got %q, %v", got, err)
 	}
 }
+
+// A process leaves a key's queue after the grants that it has sent before, which put it there.
+func TestLeaveAfterGrants(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := memory.New("a:6379")
+		t.Cleanup(server.Close)
+		g := open(t, []*memory.Node{server}, node.Settings{MaxTTL: 30 * time.Second, Nodes: 1})
+		initialize(t, g, node.Setup{})
+		m := g.Members.Load()
+		_ = server.Set("k", owner)
+		server.SetTTL("k", time.Minute)
+		server.Slow(10*time.Millisecond, 0)
+		m.Nodes[0].Send(node.Ping()) // the next two wait for one exchange
+		time.Sleep(time.Millisecond)
+		grant := node.NewOwner("waiter", "k").Grant(time.Second, 1, node.GrantOptions{Place: &node.Place{Since: 1}})
+		replies := make(answers, 1)
+		grant.Round, grant.Sent, grant.List, grant.To = 1, clock.Now(), m.Number, replies
+		m.Nodes[0].Send(grant)
+		m.Nodes[0].Send(m.Leave("k", ""))
+		if reply := <-replies; reply.Vote != protocol.Refused {
+			t.Fatalf("got %+v", reply)
+		}
+		if server.Exists("quorumlock:queue:k") {
+			t.Error("the process is still in the queue")
+		}
+	})
+}

@@ -83,6 +83,19 @@ func (v Value) OwnerID() string {
 // revision b3b8feb have UUIDs of another version.
 func (v Value) FollowsList() bool { return v.OwnerID() != "" && v[14] == '8' }
 
+// Ours reports whether this is certainly a lock of this library: an owner of a client that follows
+// the list of nodes, a ticket, or the note that a lease is over.
+func (v Value) Ours() bool { return v.FollowsList() || v.Ticket() || v.Over() }
+
+// Process returns the id of the process that has made this owner or ticket; "" if it has none.
+func (v Value) Process() string {
+	owner := Value(strings.TrimPrefix(string(v), TicketPrefix))
+	if !owner.FollowsList() {
+		return ""
+	}
+	return string(owner[:processDigits])
+}
+
 // Age returns for how long the holder has had the key at now; 0 if that is not known.
 func (v Value) Age(now time.Time) time.Duration {
 	if v.OwnerID() == "" || v[14] != '8' {

@@ -1,0 +1,60 @@
+package inspect
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+)
+
+// Plan is what a change of the nodes is about to do.
+type Plan struct {
+	Added, Removed, Left []string // addresses; Left are all nodes after the change
+	Before, After        node.Settings
+}
+
+// newPlan returns the plan that replaces the present nodes by next. New ones may have no id yet.
+func newPlan(present, next []node.Member, before, after node.Settings) Plan {
+	p := Plan{Before: before, After: after}
+	for _, m := range next {
+		p.Left = append(p.Left, m.Addrs[0])
+		if !has(present, m.ID) {
+			p.Added = append(p.Added, m.Addrs[0])
+		}
+	}
+	for _, m := range present {
+		if !has(next, m.ID) {
+			p.Removed = append(p.Removed, m.Addrs[0])
+		}
+	}
+	slices.Sort(p.Added)
+	slices.Sort(p.Removed)
+	slices.Sort(p.Left)
+	return p
+}
+
+// Drastic reports whether the plan may be a slip: it removes a majority of the nodes, or leaves
+// fewer than three of three or more.
+func (p Plan) Drastic() bool {
+	present := len(p.Left) - len(p.Added) + len(p.Removed)
+	return 2*len(p.Removed) > present || present >= 3 && len(p.Left) < 3
+}
+
+// String returns the plan in one line.
+func (p Plan) String() string {
+	list := func(addrs []string) string {
+		if addrs == nil {
+			return "no node"
+		}
+		return strings.Join(addrs, ", ")
+	}
+	text := fmt.Sprintf("adds %s; removes %s; leaves %s", list(p.Added), list(p.Removed), list(p.Left))
+	if p.After.MaxTTL != p.Before.MaxTTL {
+		text += fmt.Sprintf("; changes MaxTTL from %v to %v", p.Before.MaxTTL, p.After.MaxTTL)
+	}
+	if p.After.Deployment != p.Before.Deployment {
+		text += fmt.Sprintf("; changes the deployment's name from %q to %q", p.Before.Deployment, p.After.Deployment)
+	}
+	return text
+}

@@ -1,0 +1,180 @@
+package inspect
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// This file has the steps of a change before it publishes a list, which cannot be undone. So they
+// try all that the later steps need.
+
+// plan returns what the change does to the nodes that remain of the present list, and asks for
+// approval, unless it has that already. It changes nothing.
+func (o *operator) plan(ctx context.Context, m *node.Members) error {
+	present := m.List.Remaining()
+	next, _, err := o.eachServer(present, func(addr string) (node.Member, time.Duration, error) {
+		member, err := o.group.Examine(ctx, addr)
+		return member, 0, err
+	})
+	if err != nil {
+		return err
+	}
+	plan := newPlan(present, next, m.Settings(), o.settingsAfter(m))
+	if o.Approve == nil || plan.String() == o.approved {
+		return nil
+	}
+	o.approved = plan.String()
+	return o.Approve(plan)
+}
+
+// eachServer calls look for each of the next nodes, and returns them as members, and the longest
+// wait of any. A server that does not answer is accepted if it is a node already.
+func (o *operator) eachServer(present []node.Member, look func(addr string) (node.Member, time.Duration, error)) (next []node.Member, longest time.Duration, _ error) {
+	if len(o.to) == 0 {
+		return present, 0, nil
+	}
+	known := (&node.List{Nodes: present}).Addrs()
+	if at := slices.IndexFunc(o.to, node.IsLocal); at >= 0 && slices.ContainsFunc(slices.Concat(known, o.to), isRemote) {
+		return nil, 0, fmt.Errorf("%s means another server on each machine: give the address that all clients can use", o.to[at])
+	}
+	var failed []error
+	for i, addr := range o.to {
+		m, wait, err := look(addr)
+		if why, _ := errors.AsType[*node.Error](err); why != nil && why.Check == "" { // no answer
+			if at := slices.IndexFunc(present, func(old node.Member) bool { return slices.Contains(old.Addrs, addr) }); at >= 0 {
+				m, err = present[at], nil
+			}
+		}
+		switch {
+		case err != nil:
+			failed = append(failed, fmt.Errorf("%s: %w", addr, err))
+		case m.ID != "" && has(next, m.ID), slices.Contains(o.to[:i], addr):
+			failed = append(failed, fmt.Errorf("%s: the same server as another one of them", addr))
+		}
+		next = append(next, m)
+		longest = max(longest, wait)
+	}
+	if all := len(present) + len(without(next, present)); all > quorum.MaxNodes {
+		return nil, 0, fmt.Errorf("%d nodes now and %d then: at most %d together", len(present), len(next), quorum.MaxNodes)
+	}
+	slices.SortFunc(next, func(a, b node.Member) int { return strings.Compare(a.ID, b.ID) })
+	return next, longest, errors.Join(failed...)
+}
+
+func isRemote(addr string) bool { return !node.IsLocal(addr) }
+
+// prepare waits until all servers can be nodes, and returns them as members.
+func (o *operator) prepare(ctx context.Context, m *node.Members) ([]node.Member, error) {
+	if err := o.plan(ctx, m); err != nil {
+		return nil, err
+	}
+	s := takeStock(ctx, m)
+	// A node that is busy may show its keys later. One that refuses will not.
+	if err := s.incomplete(m.Rule); err != nil && (s.err == nil || node.Explain(s.err, 0).Permanent) {
+		return nil, err
+	}
+	held := s.keys(func(places) bool { return true })
+	emptied := make(map[string]bool) // by the ids of new nodes
+	for first := true; ; first = false {
+		next, longest, err := o.eachServer(m.List.Nodes, func(addr string) (node.Member, time.Duration, error) {
+			member, err := o.group.Examine(ctx, addr)
+			if err == nil && !emptied[member.ID] {
+				err = o.try(ctx, addr, held, !has(m.List.Nodes, member.ID))
+			}
+			if err != nil {
+				return member, 0, err
+			}
+			member, wait, err := o.group.Prepare(ctx, addr)
+			emptied[member.ID] = err == nil
+			return member, wait, err
+		})
+		if err == nil {
+			err = o.haveMajority(ctx, next)
+		}
+		if err != nil && first || err == nil && longest == 0 {
+			return next, err
+		}
+		text := "new nodes are in their restart wait; clients go on with the old nodes"
+		if err != nil {
+			text = strings.ReplaceAll(err.Error(), "\n", "; ")
+		}
+		if err := o.wait(ctx, waiting{text: text, left: longest}); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// try makes sure that the keys in held can be locked on a server, and copied there. If the server
+// is no node yet, try also deletes this library's locks there: it may have been a node before,
+// and tickets may have been used since.
+func (o *operator) try(ctx context.Context, addr string, held []string, isNew bool) error {
+	client := o.group.Connect(ctx, addr)
+	defer client.Close()
+	for part := range slices.Chunk(held, scanPage) {
+		if err := mayWrite(ctx, client, part); err != nil {
+			return err
+		}
+	}
+	if !isNew {
+		return nil
+	}
+	old, _, err := scan(ctx, client, "", 0, nil)
+	if err != nil {
+		return node.Explain(err, o.cfg.Timeout)
+	}
+	var keys []string
+	for _, lock := range old {
+		if lock.Value.Ours() {
+			keys = append(keys, lock.Key)
+		}
+	}
+	for part := range slices.Chunk(keys, scanPage) {
+		if err := client.Del(ctx, part...).Err(); err != nil {
+			return node.Explain(err, o.cfg.Timeout)
+		}
+	}
+	return nil
+}
+
+// mayWrite returns an error that names one of the keys, if the Redis user may not write it.
+func mayWrite(ctx context.Context, client *redis.Client, keys []string) error {
+	_, err := node.ReadKeys(ctx, client, keys)
+	if err == nil {
+		return nil
+	}
+	why := node.Explain(err, client.Options().ReadTimeout)
+	switch half := len(keys) / 2; {
+	case why.Check != "acl":
+		return why
+	case half == 0:
+		return fmt.Errorf("clients lock %q now, and could not do so there: %w", keys[0], why)
+	default:
+		return cmp.Or(mayWrite(ctx, client, keys[:half]), mayWrite(ctx, client, keys[half:]))
+	}
+}
+
+// haveMajority returns an error if too many of the next nodes are present ones that are down. Then
+// nobody would get a lock as soon as the change begins.
+func (o *operator) haveMajority(ctx context.Context, next []node.Member) error {
+	m, all := o.group.Check(ctx)
+	var down []string
+	for _, h := range all {
+		if why, _ := errors.AsType[*node.Error](h.Err); why != nil && why.Check != "wait" && has(next, m.ID(h.Node.Index)) {
+			down = append(down, h.Addr+": "+why.Error())
+		}
+	}
+	if 2*len(down) >= len(next) {
+		return fmt.Errorf("too few of the nodes that shall remain grant locks; %s", strings.Join(down, "; "))
+	}
+	return nil
+}

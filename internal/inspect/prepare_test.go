@@ -1,0 +1,119 @@
+package inspect
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/alicebob/miniredis/v2/server"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/node"
+)
+
+// A plan says what a change does, and whether that may be a slip. A change that is not approved
+// leaves no trace.
+func TestPlan(t *testing.T) {
+	for _, c := range []struct {
+		present, next string
+		settings      node.Settings
+		want          string
+		drastic       bool
+	}{
+		{"abc", "d", usual, "adds d; removes a, b, c; leaves d", true},
+		{"abc", "ab", usual, "adds no node; removes c; leaves a, b", true},
+		{"abc", "ade", usual, "adds d, e; removes b, c; leaves a, d, e", true},
+		{"a", "b", usual, "adds b; removes a; leaves b", true},
+		{"a", "abc", usual, "adds b, c; removes no node; leaves a, b, c", false},
+		{"abcde", "abc", usual, "adds no node; removes d, e; leaves a, b, c", false},
+		{"abc", "", node.Settings{MaxTTL: time.Second}, "adds no node; removes no node; leaves a, b, c; changes MaxTTL from 5s to 1s", false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			all := start(t, "abcde")
+			_ = all.ready(t, c.present).Close()
+			keys := func() (text string) {
+				for _, name := range []byte("abcde") {
+					text += fmt.Sprint(all[name].Keys())
+				}
+				return text
+			}
+			before, no := keys(), errors.New("no")
+			d := all.operator(t, c.present, usual)
+			d.Approve = func(p Plan) error {
+				if got := strings.ReplaceAll(p.String(), ":6379", ""); got != c.want || p.Drastic() != c.drastic {
+					t.Errorf("got %q, drastic: %v; want %q, %v", got, p.Drastic(), c.want, c.drastic)
+				}
+				return no
+			}
+			err := d.Change(t.Context(), addrs(c.next), c.settings, func(s Step) { t.Error(s) })
+			if err != no || keys() != before {
+				t.Errorf("%s: got %v, and the keys %s after %s", c.want, err, keys(), before)
+			}
+		})
+	}
+}
+
+// A change that could not be completed does not begin.
+func TestChangeTriesFirst(t *testing.T) {
+	forbid := func(n *memory.Node, command string) {
+		n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+			if cmd == command {
+				c.WriteError("NOPERM this user has no permissions to run the '" + cmd + "' command")
+				return true
+			}
+			return n.Answer(c, cmd, args...)
+		})
+	}
+	for _, c := range []struct {
+		next    string
+		trouble func(servers)
+		want    string
+	}{
+		{"abd", func(all servers) { all['d'].SetFault(memory.Cut) }, "d:6379: connection refused"},
+		{"cd", func(all servers) { all['c'].SetFault(memory.Cut) }, "too few of the nodes that shall remain"},
+		{"ade", func(all servers) { all['d'].SetAhead(time.Hour) }, "d:6379: its clock is 1h0m0s ahead"},
+		{"ade", func(all servers) { forbid(all['d'], "SCAN") }, "d:6379: NOPERM"},
+		{"ade", func(all servers) { forbid(all['a'], "SCAN"); forbid(all['b'], "SCAN") }, "too few nodes show which keys"},
+		{"ade", func(all servers) { forbid(all['a'], "GETRANGE"); forbid(all['b'], "GETRANGE") }, "may not read"},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			all := start(t, "abcde")
+			detach(t, all.ready(t, "abc"), "deploy")
+			c.trouble(all)
+			all.change(t, c.next, c.want)
+			if got := all.operator(t, "abc", usual).Nodes(t.Context()); got.Number != 1 {
+				t.Errorf("%s: got %+v", c.want, got)
+			}
+		})
+	}
+}
+
+// A change ends although another program keeps writing keys that look like locks, and it does not
+// copy them.
+func TestChangeBesideOtherKeys(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		all.ready(t, "a")
+		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+		defer cancel()
+		go func() {
+			for i := 0; ctx.Err() == nil; i++ {
+				key := fmt.Sprint("login:", i)
+				_ = all['a'].Set(key, fmt.Sprintf("0b8f6c1e-6a52-4d0c-9d0e-%012d", i))
+				all['a'].SetTTL(key, time.Duration(1+i%20)*time.Second)
+				time.Sleep(100 * time.Millisecond)
+			}
+		}()
+		time.Sleep(time.Second)
+		err := all.operator(t, "a", usual).Change(ctx, addrs("abc"), usual, func(Step) {})
+		if keys := fmt.Sprint(all['b'].Keys()); err != nil || strings.Contains(keys, "login") {
+			t.Errorf("got %v, and %s on a new node", err, keys)
+		}
+		cancel()
+		time.Sleep(time.Second)
+	})
+}

@@ -1,0 +1,218 @@
+package inspect
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/alicebob/miniredis/v2/server"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+func nothing(context.Context) error { return nil }
+
+// leave runs a job, and makes a ticket, both for an hour.
+func leave(t *testing.T, l *redlock.Locker) (ticket string) {
+	t.Helper()
+	if err := l.Once(t.Context(), "job", time.Hour, nothing); err != nil {
+		t.Fatal(err)
+	}
+	return detach(t, l, "deploy")
+}
+
+// wantKept checks that the job of leave does not run again, and that its ticket still works.
+func wantKept(t *testing.T, l *redlock.Locker, ticket string) {
+	t.Helper()
+	if err := l.Once(t.Context(), "job", time.Hour, nothing); !errors.Is(err, redlock.ErrHeld) {
+		t.Errorf("got %v for a job that has run", err)
+	}
+	if _, err := l.TryLock(t.Context(), "deploy"); !errors.Is(err, redlock.ErrHeld) {
+		t.Errorf("got %v for the key of a ticket", err)
+	}
+	if _, err := l.Resume(t.Context(), ticket); err != nil {
+		t.Errorf("got %v for the ticket", err)
+	}
+}
+
+// replace replaces a node by an empty one, and waits until its restart wait is over. Nobody runs
+// doctor.
+func (all servers) replace(t *testing.T, names string, name byte) {
+	all[name].Restart(true)
+	all.operator(t, names, usual).Status(t.Context())
+	time.Sleep(10 * time.Second)
+}
+
+// A process that goes on running gives its ticket and its finished job to a node that has missed
+// them. So they outlive the loss of another node's data.
+func TestMissedKeysAreCopied(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		l := all.ready(t, "abc")
+		all['c'].SetFault(memory.Cut)
+		ticket := leave(t, l)
+		time.Sleep(time.Minute)
+		all['c'].SetFault(memory.Healthy)
+		time.Sleep(3 * time.Second)
+		all.replace(t, "abc", 'b')
+		wantKept(t, all.locker(t, "abc", redlock.Config{}), ticket)
+	})
+}
+
+// doctor gives every node what it lacks. So all nodes can be replaced, one after the other, also if
+// one has missed the keys. A ticket that was used while a node was away does not come back.
+func TestDoctorRefills(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		l := all.ready(t, "abc")
+		used := detach(t, l, "used")
+		all['c'].SetFault(memory.Cut)
+		ticket := leave(t, l)
+		if _, err := l.Resume(t.Context(), used); err != nil {
+			t.Fatal(err)
+		}
+		_ = l.Close()
+		all['c'].SetFault(memory.Healthy)
+		for _, name := range []byte("abc") {
+			got := findingsOf(t, all.operator(t, "abc", usual), "keys")
+			if len(got) != 1 || !strings.HasSuffix(got[0].Text, "have now: 2") {
+				t.Errorf("before %c is replaced: got %+v", name, got)
+			}
+			all.replace(t, "abc", name)
+		}
+		last := all.locker(t, "abc", redlock.Config{})
+		wantKept(t, last, ticket)
+		if _, err := last.Resume(t.Context(), used); !errors.Is(err, redlock.ErrLost) {
+			t.Errorf("got %v for a ticket that was used", err)
+		}
+	})
+}
+
+// A change gives what nobody extends to every next node, and not only to a majority.
+func TestChangeGivesKeysToAllNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcd")
+		l := all.ready(t, "abc")
+		ticket := leave(t, l)
+		all.change(t, "abd", "")
+		all.replace(t, "abd", 'b')
+		wantKept(t, l, ticket)
+	})
+}
+
+// One node has missed the keys, and another one is gone for good. Perhaps that had them.
+func TestChangeKeepsWhatALostNodeMayHave(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcdef")
+		l := all.ready(t, "abc")
+		all['c'].SetFault(memory.Cut)
+		ticket := leave(t, l)
+		_ = l.Close()
+		all['c'].SetFault(memory.Healthy)
+		all['b'].SetFault(memory.Cut)
+		all.change(t, "def", "")
+		wantKept(t, all.locker(t, "def", redlock.Config{}), ticket)
+	})
+}
+
+// One node is down when a job begins, and another one when it ends. No two nodes have the same
+// value, and it is one lock all the same.
+func TestChangeKeepsJobWhoseEndWasMissed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcd")
+		l := all.ready(t, "abc")
+		all['c'].SetFault(memory.Cut)
+		_ = l.Once(t.Context(), "job", time.Hour, func(context.Context) error {
+			all['b'].SetFault(memory.Cut)
+			return nil
+		})
+		_ = l.Close()
+		all['b'].SetFault(memory.Healthy)
+		all['c'].SetFault(memory.Healthy)
+		all.change(t, "acd", "")
+		if err := all.locker(t, "acd", redlock.Config{}).Once(t.Context(), "job", time.Hour, nothing); !errors.Is(err, redlock.ErrHeld) {
+			t.Errorf("got %v for a job that has run", err)
+		}
+	})
+}
+
+// A change ends soon, also if two new nodes miss the end of a job.
+func TestChangeEndsAlthoughNewNodesMissAnEnd(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcdef")
+		l := all.ready(t, "abc")
+		go func() {
+			_ = l.Once(t.Context(), "job", 24*time.Hour, func(context.Context) error {
+				time.Sleep(10 * time.Second) // both lists count by now
+				for _, name := range []byte("ef") {
+					all[name].SetFault(memory.Hung)
+					time.AfterFunc(2*time.Second, func() { all[name].SetFault(memory.Healthy) })
+				}
+				return nil
+			})
+		}()
+		time.Sleep(time.Second)
+		limited, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+		defer cancel()
+		if err := all.operator(t, "abc", usual).Change(limited, addrs("def"), usual, func(Step) {}); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// A lock that is released while it is being copied does not stay on the next nodes.
+func TestReleasedWhileCopied(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcdef")
+		detach(t, all.ready(t, "abc"), "deploy")
+		release := sync.OnceFunc(func() {
+			for _, name := range []byte("abc") {
+				all[name].Del("deploy")
+			}
+		})
+		all['d'].Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+			if cmd == "SET" && args[0] == "deploy" {
+				release()
+			}
+			return all['d'].Answer(c, cmd, args...)
+		})
+		all.change(t, "def", "")
+		if _, err := all.locker(t, "def", redlock.Config{}).TryLock(t.Context(), "deploy"); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// Servers that were removed, and still run, become nodes again. They bring no old locks: a lease is
+// kept, and a ticket that was used does not work again.
+func TestChangeBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcdef")
+		l := all.ready(t, "abc")
+		ticket := detach(t, l, "key")
+		_ = all['a'].Set("session", "of another program")
+		all['a'].SetTTL("session", time.Hour)
+		all.change(t, "def", "")
+		holder, err := l.Resume(t.Context(), ticket)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := all.operator(t, "def", usual).Change(t.Context(), addrs("abc"), usual, func(Step) {}); err != nil {
+			t.Fatal(err)
+		}
+		if err := holder.Unlock(t.Context()); err != nil {
+			t.Errorf("on healthy nodes: %v", err)
+		}
+		if _, err := l.Resume(t.Context(), ticket); !errors.Is(err, redlock.ErrLost) {
+			t.Errorf("got %v for a ticket that was used", err)
+		}
+		if !all['a'].Exists("session") {
+			t.Error("the key of another program is gone")
+		}
+	})
+}

@@ -1,0 +1,262 @@
+package inspect
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// near returns a locker that was given the nodes in names, and is nearer to those in nearer.
+func (all servers) near(t *testing.T, names, nearer string) *redlock.Locker {
+	var clients []*redis.Client
+	for _, o := range all.options(names) {
+		o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			link := &memory.Link{}
+			link.Slow(20*time.Millisecond, 0)
+			if strings.Contains(nearer, addr[:1]) {
+				link.Slow(time.Millisecond, 0)
+			}
+			return all[addr[0]].Dialer(link)(ctx, network, addr)
+		}
+		client := redis.NewClient(o)
+		t.Cleanup(func() { _ = client.Close() })
+		clients = append(clients, client)
+	}
+	l, err := redlock.New(clients, redlock.Config{MaxTTL: usual.MaxTTL, Logger: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = l.Close() })
+	return l
+}
+
+// durable marks the nodes as new and durable.
+func (all servers) durable(t *testing.T, names string) {
+	t.Helper()
+	d := all.operator(t, names, usual)
+	defer d.Close()
+	if s := d.Init(t.Context(), node.Setup{Durable: true}); slices.ContainsFunc(s.Nodes, func(n Node) bool { return n.Error != "" }) {
+		t.Fatalf("got %+v", s.Nodes)
+	}
+}
+
+// findingsOf returns what doctor finds by one check.
+func findingsOf(t *testing.T, d *Deployment, check string) []Finding {
+	return slices.DeleteFunc(d.Diagnose(t.Context()).Findings, func(f Finding) bool { return f.Check != check })
+}
+
+// All nodes are empty, as after a power failure. A client with three of five addresses, which A4
+// allows, and one with all five start together. They become one deployment.
+func TestEmptyNodesBecomeOneDeployment(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcde")
+		leases := make([]*redlock.Lease, 2)
+		var both sync.WaitGroup
+		for i, l := range []*redlock.Locker{all.near(t, "abc", "ab"), all.near(t, "abcde", "cde")} {
+			both.Go(func() {
+				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+				defer cancel()
+				leases[i], _ = l.Lock(ctx, "key")
+			})
+		}
+		both.Wait()
+		if first, second := leases[0].Err(), leases[1].Err(); (first == nil) == (second == nil) {
+			t.Errorf("got %v and %v, want one holder", first, second)
+		}
+	})
+}
+
+// The same two clients have each set up some of the nodes, and cannot reach the others since.
+func TestFormingNodesHaveNoVote(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcde")
+		few, many := all.operator(t, "abc", usual), all.operator(t, "abcde", usual)
+		few.Status(t.Context()) // both see that all nodes are empty
+		many.Status(t.Context())
+		for d, unreachable := range map[*Deployment]string{few: "cde", many: "ab"} {
+			for name, n := range all {
+				n.SetFault(memory.Healthy)
+				if strings.IndexByte(unreachable, name) >= 0 {
+					n.SetFault(memory.Cut)
+				}
+			}
+			d.Status(t.Context())
+			time.Sleep(time.Second)
+		}
+		time.Sleep(time.Minute)
+		for given, unreachable := range map[string]string{"abc": "cde", "abcde": "ab"} {
+			for name, n := range all {
+				if !n.Exists("quorumlock:meta") {
+					t.Fatalf("%c is not set up", name)
+				}
+				n.SetFault(memory.Healthy)
+				if strings.IndexByte(unreachable, name) >= 0 {
+					n.SetFault(memory.Cut)
+				}
+			}
+			l := all.locker(t, given, redlock.Config{})
+			if _, err := l.TryLock(t.Context(), "key"); !errors.Is(err, redlock.ErrNoQuorum) {
+				t.Errorf("a client of %s: got %v", given, err)
+			}
+			_ = l.Close()
+		}
+	})
+}
+
+// Durable nodes that come back without their last writes wait, and lose their mark. Those that have
+// lost nothing grant locks at once, and a later mark counts again.
+func TestDurableNodesThatForget(t *testing.T) {
+	for name, c := range map[string]struct {
+		before, after func(*memory.Node) // the lock is taken; the node is started again
+		finding       bool
+	}{
+		"the append-only file was off": {before: (*memory.Node).StopSaving, after: func(*memory.Node) {}},
+		"transactions are dropped": {before: func(*memory.Node) {}, finding: true, after: func(n *memory.Node) {
+			n.Del("key")
+			n.SetInfo(map[string]string{"unexpected_error_replies": "12"})
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				all := start(t, "abc")
+				restart := func(after func(*memory.Node)) {
+					for _, name := range []byte("ab") {
+						all[name].Restart(false)
+						after(all[name])
+					}
+				}
+				grantAtOnce := func(when string) {
+					restart(func(*memory.Node) {})
+					l := all.near(t, "abc", "ab")
+					defer l.Close()
+					if _, err := l.TryLock(t.Context(), "other"); err != nil {
+						t.Errorf("%s: %v", when, err)
+					}
+				}
+				all.durable(t, "abc")
+				grantAtOnce("with all their data")
+
+				time.Sleep(time.Minute)
+				c.before(all['a'])
+				c.before(all['b'])
+				holder := all.locker(t, "abc", redlock.Config{NoRenew: true})
+				mustLock(t, holder, "key")
+				time.Sleep(100 * time.Millisecond)
+				restart(c.after)
+				if _, err := all.near(t, "abc", "ab").TryLock(t.Context(), "key"); err == nil {
+					t.Error("two holders")
+				}
+				d := all.operator(t, "abc", usual)
+				if got := findingsOf(t, d, "transactions"); c.finding && (len(got) != 2 || got[0].Level != Problem || !strings.Contains(got[0].Do, "user default off ~* &* +@all")) {
+					t.Errorf("got %+v", got)
+				}
+				_ = holder.Close()
+				time.Sleep(10 * time.Second)
+				if got := findingsOf(t, d, "restart"); len(got) != 2 {
+					t.Errorf("got %+v, want two nodes without their mark", got)
+				}
+
+				all['a'].SetInfo(nil)
+				all['b'].SetInfo(nil)
+				all.durable(t, "abc")
+				grantAtOnce("with a new mark")
+			})
+		})
+	}
+}
+
+// A server that has data of its own, and takes the place of a node, does not know that node's locks.
+func TestServerInAnotherPlaceWaits(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcd")
+		all.ready(t, "abc")
+		d := all.operator(t, "abc", usual)
+		d.Status(t.Context())
+		if _, _, err := d.group.Prepare(t.Context(), "d:6379"); err != nil { // for a change that never came
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		replaced := servers{'a': all['a'], 'b': all['b'], 'c': all['d']}
+		all['c'].SetFault(memory.Cut)
+		if got := replaced.operator(t, "abc", usual).Status(t.Context()).Nodes[2]; got.Grants || got.Wait < 5000 {
+			t.Errorf("got %+v", got)
+		}
+	})
+}
+
+// MaxTTL is raised as the manual says, first in the clients. All nodes lose their data at once, and a
+// new client comes first. Nobody gets a key that another client holds.
+func TestPowerFailureAfterRaisedMaxTTL(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		_ = all.ready(t, "abc").Close()
+		raised := redlock.Config{MaxTTL: time.Minute, TTL: time.Minute, NoRenew: true}
+		l := all.locker(t, "abc", raised)
+		if early := mustLock(t, l, "early"); early.TTL() != usual.MaxTTL {
+			t.Errorf("before the list is changed: got a TTL of %v", early.TTL())
+		}
+		d := all.operator(t, "abc", usual)
+		if err := d.Change(t.Context(), nil, node.Settings{MaxTTL: time.Minute}, func(Step) {}); err != nil {
+			t.Fatal(err)
+		}
+		if got := findingsOf(t, d, "settings"); len(got) != 1 || got[0].Level != Warning {
+			t.Errorf("got %+v for a client that was not raised", got)
+		}
+		d.Close()
+		holder := mustLock(t, l, "key")
+		for _, n := range all {
+			n.Restart(true)
+		}
+		next := mustLock(t, all.locker(t, "abc", raised), "key")
+		if holder.TTL() != time.Minute || holder.Err() == nil || holder.Fence() >= next.Fence() {
+			t.Errorf("got fence %d beside fence %d with a TTL of %v: %v", next.Fence(), holder.Fence(), holder.TTL(), holder.Err())
+		}
+	})
+}
+
+// After MaxTTL was lowered, a restart wait is short, also for clients that have the old setting, and
+// doctor says how short. A lease that its holder extends by hand is not cut by the change.
+func TestLoweredMaxTTL(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		long := node.Settings{MaxTTL: time.Minute}
+		l := all.locker(t, "abc", redlock.Config{MaxTTL: long.MaxTTL, TTL: time.Minute, NoRenew: true})
+		if err := l.Init(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		lease := mustLock(t, l, "key")
+		time.AfterFunc(40*time.Second, func() {
+			if _, err := l.Nodes(t.Context()); err != nil || lease.Err() != nil {
+				t.Errorf("after 40 s of a minute: %v, %v", err, lease.Err())
+			}
+		})
+		d := all.operator(t, "abc", long)
+		if err := d.Change(t.Context(), nil, usual, func(Step) {}); err != nil {
+			t.Fatal(err)
+		}
+		if got := findingsOf(t, d, "restart"); len(got) != 1 || !strings.Contains(got[0].Text, "for 6s") {
+			t.Errorf("got %+v", got)
+		}
+		all['a'].Restart(false)
+		all['b'].Restart(false)
+		began := time.Now()
+		d.Status(t.Context()) // the nodes begin to wait
+		mustLock(t, all.locker(t, "abc", redlock.Config{MaxTTL: long.MaxTTL}), "other")
+		if took := time.Since(began); took < 6*time.Second || took > 8*time.Second {
+			t.Errorf("got a lock %v after a restart, want 6 s", took)
+		}
+	})
+}

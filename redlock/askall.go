@@ -10,32 +10,24 @@ import (
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// awaitClocks waits until a majority of the nodes has shown its clock, or too many have failed:
+// awaitClocks waits until enough nodes have shown their clocks, or too many have failed:
 // without a proposal, a node whose clock is far ahead would grant a fence that the others refuse.
 // Only the first calls of a process wait, while its connections are opened. This machine's own time
 // of day is never proposed: it may be wrong.
 func (l *Locker) awaitClocks(ctx context.Context) {
-	members, now := l.group.Members.Load(), clock.Now()
-	var known, failed quorum.Set
-	for _, n := range members.Voters {
-		if n.Clock(now) != 0 {
-			known = known.With(n.Index)
-		}
-	}
-	if !members.Rule.Won(known) {
-		known = 0
+	members := l.group.Members.Load()
+	if !members.KnowsClocks(clock.Now()) {
+		var failed quorum.Set
 		for i, reply := range l.askAll(ctx, members, node.Ping()) {
-			if reply.Err == nil {
-				known = known.With(i)
-			} else {
+			if reply.Err != nil {
 				failed = failed.With(i)
 			}
-			if members.Rule.Vote(known, failed) != quorum.Pending {
+			if members.KnowsClocks(clock.Now()) || !members.Rule.Won(^failed) {
 				break
 			}
 		}
 	}
-	l.knowsClocks.Store(members.Rule.Won(known))
+	l.knowsClocks.Store(members.KnowsClocks(clock.Now()))
 }
 
 // askAll sends r to all members, and yields their replies as they come, until ctx ends.

@@ -46,6 +46,7 @@ func TestLoggerThatBlocks(t *testing.T) {
 		log := &logBook{open: make(chan struct{})}
 		l := nodes.Locker(redlock.Config{Logger: log.logger(), NoRenew: true})
 		leader := mustLock(t, l, "leader")
+		synctest.Wait()
 		for node := range 3 { // each is logged as down, and as back
 			nodes.Hang(node)
 			for range 2 {

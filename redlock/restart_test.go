@@ -73,3 +73,20 @@ func TestSlowRoundIsConfirmed(t *testing.T) {
 		mustUnlock(t, lease)
 	})
 }
+
+// A node that lacks the key gives it to its holder, also if it is reserved for a process that waits.
+func TestHolderBeforeReservation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 3)
+		l, _ := nodes.process(t, redlock.Config{}, 0)
+		lease := mustLock(t, l, "k")
+		synctest.Wait()
+		_ = nodes[2].Set("k", "reserved for 6d6cc6ac-5e37")
+		nodes[2].SetTTL("k", time.Second)
+		_ = lease.Extend(t.Context())
+		synctest.Wait()
+		if got, _ := nodes[2].Get("k"); got != lease.Owner() {
+			t.Errorf("got %q", got)
+		}
+	})
+}

@@ -160,10 +160,11 @@ func (d *operator) change(ctx context.Context, lease *redlock.Lease) (err error)
 					return err
 				}
 			}
+			// A node that has missed the end of a ticket would keep the next holder from extending.
+			if refilled := d.Refill(ctx); refilled.Keys > 0 {
+				d.step(Step{Text: refilled.String()})
+			}
 			if list = m.List.Begin(number, nodes, m.Settings(), d.settingsAfter(m)); list == nil {
-				if refilled := d.Refill(ctx); refilled.Keys > 0 {
-					d.step(Step{Text: refilled.String()})
-				}
 				if old = without(old, nodes); len(old) > 0 {
 					d.step(Step{Text: fmt.Sprintf("stop the nodes that were removed: %v", &node.List{Nodes: old})})
 				}

@@ -75,7 +75,8 @@ func TestChangeTriesFirst(t *testing.T) {
 	}{
 		{"abd", func(all servers) { all['d'].SetFault(memory.Cut) }, "d:6379: connection refused"},
 		{"cd", func(all servers) { all['c'].SetFault(memory.Cut) }, "too few of the nodes that shall remain"},
-		{"ade", func(all servers) { all['d'].SetAhead(time.Hour) }, "d:6379: its clock is 1h0m0s ahead"},
+		{"ade", func(all servers) { all['d'].SetAhead(time.Hour) }, "d:6379: its clock is 1h0m0s off"},
+		{"d", func(all servers) { all['d'].SetAhead(-time.Hour) }, "d:6379: its clock is 1h0m0s off"},
 		{"ade", func(all servers) { forbid(all['d'], "SCAN") }, "d:6379: NOPERM"},
 		{"ade", func(all servers) { forbid(all['a'], "SCAN"); forbid(all['b'], "SCAN") }, "too few nodes show which keys"},
 		{"ade", func(all servers) { forbid(all['a'], "GETRANGE"); forbid(all['b'], "GETRANGE") }, "may not read"},
@@ -115,5 +116,19 @@ func TestChangeBesideOtherKeys(t *testing.T) {
 		}
 		cancel()
 		time.Sleep(time.Second)
+	})
+}
+
+// A change warns if a restart of the only node could lose the change.
+func TestChangeWarnsOfTheOnlyNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		all['a'].StopSaving()
+		all.ready(t, "a")
+		said := ""
+		err := all.operator(t, "a", usual).Change(t.Context(), addrs("abc"), usual, func(s Step) { said += s.Text })
+		if err != nil || !strings.Contains(said, "a:6379 must not restart until the change is over") {
+			t.Errorf("got %v after %q", err, said)
+		}
 	})
 }

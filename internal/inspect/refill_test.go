@@ -216,3 +216,30 @@ func TestChangeBack(t *testing.T) {
 		}
 	})
 }
+
+// A node has missed that two tickets were used, and becomes the only one. They do not work again,
+// and the ticket that came after one of them does.
+func TestUsedTicketsDoNotComeBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		l := all.ready(t, "abc")
+		used := []string{detach(t, l, "key"), detach(t, l, "deploy")}
+		all['c'].SetFault(memory.Cut)
+		for _, ticket := range used {
+			if lease, err := l.Resume(t.Context(), ticket); err != nil || lease.Unlock(t.Context()) != nil {
+				t.Fatal(err)
+			}
+		}
+		ticket := leave(t, l)
+		_ = l.Close()
+		all['c'].SetFault(memory.Healthy)
+		all.change(t, "c", "")
+		last := all.locker(t, "c", redlock.Config{})
+		for _, ticket := range used {
+			if _, err := last.Resume(t.Context(), ticket); !errors.Is(err, redlock.ErrLost) {
+				t.Errorf("got %v for a ticket that was used", err)
+			}
+		}
+		wantKept(t, last, ticket)
+	})
+}

@@ -123,8 +123,9 @@ func (g *Group) Examine(ctx context.Context, addr string) (Member, error) {
 		}
 		return known, nil
 	}
-	if ahead := time.Until(time.UnixMicro(info.Clock)) - g.clocksAhead(); ahead > MaxAhead {
-		return Member{}, aheadError(ahead)
+	// While both lists count, those of the nodes whose clocks are far ahead would grant no locks.
+	if off := (time.Until(time.UnixMicro(info.Clock)) - g.clocksAhead()).Abs(); off > MaxAhead {
+		return Member{}, &Error{Check: "clock", text: fmt.Sprintf("its clock is %v off the present nodes': set the clocks first", off.Round(time.Second))}
 	}
 	return Member{ID: info.id, Addrs: []string{addr}}, nil
 }

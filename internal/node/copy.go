@@ -11,7 +11,6 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
-	"github.com/quorumlock/quorumlock/clock"
 	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/quorum"
 )
@@ -41,15 +40,16 @@ func ReadKeys(ctx context.Context, client redis.Scripter, keys []string) ([]Stor
 	return runCopy(ctx, client, keys, nil)
 }
 
-// putKeys stores what is free of all, and returns what the keys hold then.
-func putKeys(ctx context.Context, client redis.Scripter, all []Stored) ([]Stored, error) {
+// putKeys stores each value, if its key is free. A value without time is deleted, if it is there.
+func putKeys(ctx context.Context, client redis.Scripter, all []Stored) error {
 	var keys []string
 	var args []any
 	for _, s := range all {
 		keys = append(keys, s.Key)
 		args = append(args, string(s.Value), s.Left.Milliseconds())
 	}
-	return runCopy(ctx, client, keys, args)
+	_, err := runCopy(ctx, client, keys, args)
+	return err
 }
 
 func runCopy(ctx context.Context, client redis.Scripter, keys []string, args []any) ([]Stored, error) {
@@ -81,8 +81,11 @@ type Copied struct {
 // Copy gives the locks under keys to all remaining nodes that lack them, if a majority of the
 // present nodes has them. If lastChance is true, nodes that do not answer count as having them:
 // they are about to be replaced, and a key too many is safer than a key too few.
+//
+// Before that, Copy deletes what is left of tickets and jobs whose end a node has missed.
 func (m *Members) Copy(ctx context.Context, keys []string, lastChance bool) Copied {
 	var result Copied
+	m.sweep(ctx, keys, &result)
 	beside := make(map[string]bool) // what belongs to these locks
 	for part := range slices.Chunk(keys, copyKeys) {
 		for _, s := range m.copySome(ctx, part, lastChance, &result) {
@@ -103,130 +106,141 @@ func (m *Members) Copy(ctx context.Context, keys []string, lastChance bool) Copi
 // copySome is Copy for as many keys as one call of the script takes. It returns the locks that it
 // has copied.
 func (m *Members) copySome(ctx context.Context, keys []string, lastChance bool, result *Copied) (copied []Stored) {
-	present, remaining := m.Present(), m.remaining()
+	remaining := m.remaining()
 	counts := func(l found) bool { // a majority has it
-		return l.nodes != 0 && present.Won(l.nodes|l.doubted)
+		if lastChance {
+			return l.nodes != 0 && m.Present().Won(l.nodes|result.Unknown)
+		}
+		return m.Present().Won(l.nodes)
 	}
 	gets := make([][]Stored, len(m.Nodes)) // by node
-	keys = slices.Clone(keys)
-	for _, l := range m.find(ctx, keys, lastChance, result) {
+	var copiedKeys []string
+	for _, stored := range m.read(ctx, keys, result) {
+		l := m.lockOf(stored)
 		lacking := remaining.Members() &^ l.nodes
 		// A key that is over within a restart wait needs no more than a majority.
 		enough := lacking == 0 || remaining.Won(l.nodes) && l.Left <= m.RestartWait()
 		if counts(l) && !enough {
 			copied = append(copied, l.Stored)
+			copiedKeys = append(copiedKeys, l.Key)
 			lacking.Each(func(i int) { gets[i] = append(gets[i], l.Stored) })
 		}
 	}
 	if copied == nil {
 		return nil
 	}
-	m.eachWithAVote(result, func(i int, client *redis.Client) (err error) {
-		if gets[i] != nil {
-			_, err = putKeys(ctx, client, gets[i])
+	m.store(ctx, gets, result)
+
+	gone := make([][]Stored, len(m.Nodes))
+	for k, stored := range m.read(ctx, copiedKeys, result) {
+		s := copied[k]
+		got := quorum.Set(0)
+		for i := range gets {
+			if slices.Contains(gets[i], s) {
+				got = got.With(i)
+			}
 		}
-		return err
-	})
-	keys = keys[:0]
-	for _, s := range copied {
-		keys = append(keys, s.Key)
-	}
-	for k, l := range m.find(ctx, keys, lastChance, result) {
-		switch {
-		case !counts(l) && present.Won(^(l.failed | l.nodes)): // released meanwhile
-			m.takeBack(copied[k], gets)
+		switch l := m.lockOf(stored); {
+		case !m.Present().Won(m.nodesWith(stored, s) | result.Unknown): // released meanwhile
+			got.Each(func(i int) { gone[i] = append(gone[i], Stored{Key: s.Key, Value: s.Value}) })
 		case !remaining.Won(l.nodes): // others who try to get the key may have it there for a moment
-			result.Weak = l.Key
-		default:
+			result.Weak = s.Key
+		case l.nodes&got != 0:
 			result.Given++
 		}
 	}
+	m.store(ctx, gone, result)
 	return copied
 }
 
-// takeBack releases a copy on the nodes that have got it.
-func (m *Members) takeBack(s Stored, gets [][]Stored) {
-	release := KnownOwner(string(s.Value), s.Key).Release(s.Left, nil)
-	release.Sent = clock.Now()
-	for _, n := range m.Voters {
-		if slices.Contains(gets[n.Index], s) {
-			n.Send(release)
+// onNodes is what each node has under one key, by its index.
+type onNodes []Stored
+
+// nodes returns those whose value matches.
+func (all onNodes) nodes(matches func(Stored) bool) (nodes quorum.Set) {
+	for i, s := range all {
+		if matches(s) {
+			nodes = nodes.With(i)
 		}
 	}
+	return nodes
 }
 
-// found is the lock that most nodes have under a key.
+func (s Stored) same(other Stored) bool { return s.Value == other.Value }
+
+// lasts reports whether a value is a lock that outlasts a lease.
+func (m *Members) lasts(s Stored) bool {
+	return s.Left > 0 && (s.Value.Ticket() || s.Value.Over() || s.Value.FollowsList() && s.Left > m.stored.MaxTTL)
+}
+
+// nodesWith returns the nodes that have the lock s. A node may have missed that a job has ended, or
+// that a ticket was replaced by the next one. So all values that outlast a lease are one lock.
+func (m *Members) nodesWith(stored onNodes, s Stored) quorum.Set {
+	if m.lasts(s) {
+		return stored.nodes(s.same) | stored.nodes(m.lasts)
+	}
+	return stored.nodes(s.same)
+}
+
+// found is a lock, and the nodes that have it.
 type found struct {
 	Stored
-	nodes   quorum.Set // that have it; 0: there is no lock
-	failed  quorum.Set // that have not answered
-	doubted quorum.Set // those of them that count as having it
+	nodes quorum.Set // 0: there is no lock
 }
 
-// find returns the lock under each key.
-func (m *Members) find(ctx context.Context, keys []string, lastChance bool, result *Copied) []found {
-	byNode := make([][]Stored, len(m.Nodes))
-	failed := m.eachWithAVote(result, func(i int, client *redis.Client) (err error) {
-		byNode[i], err = ReadKeys(ctx, client, keys)
-		return err
-	})
-	all := make([]found, len(keys))
-	for k, key := range keys {
-		stored := make([]Stored, len(m.Nodes))
-		for i := range byNode {
-			if byNode[i] != nil {
-				stored[i] = byNode[i][k]
-			}
-		}
-		all[k] = m.lockOf(stored)
-		all[k].Key = key
-		all[k].failed = failed
-		if lastChance {
-			all[k].doubted = failed
-		}
-	}
-	return all
-}
-
-// lockOf returns the lock that the present nodes have under one key; stored is by node.
-//
-// A node may have missed that a job has ended, or that a ticket was replaced by the next one. So
-// all values that outlast a lease are one lock, which has the value that most nodes have.
-func (m *Members) lockOf(stored []Stored) (best found) {
-	lasts := func(s Stored) bool {
-		return s.Left > 0 && (s.Value.Ticket() || s.Value.Over() || s.Value.FollowsList() && s.Left > m.stored.MaxTTL)
-	}
-	nodesWith := func(matches func(Stored) bool) (nodes quorum.Set) {
-		for i, s := range stored {
-			if matches(s) {
-				nodes = nodes.With(i)
-			}
-		}
-		return nodes
-	}
-	present, most := m.Present().Members(), 0
+// lockOf returns the lock that most of the present nodes have under one key. Of several values, it
+// has the most frequent one, and then the one that stays longest.
+func (m *Members) lockOf(stored onNodes) (best found) {
+	count := func(nodes quorum.Set) int { return (nodes & m.Present().Members()).Len() }
 	for _, s := range stored {
-		ofLibrary := strings.HasPrefix(s.Key, Prefix) && !strings.HasPrefix(s.Key, slotPrefix)
-		if s.Left <= 0 || !lasts(s) && !s.Value.FollowsList() && !ofLibrary {
+		beside := strings.HasPrefix(s.Key, Prefix) && !strings.HasPrefix(s.Key, slotPrefix)
+		if s.Left <= 0 || !s.Value.Ours() && !beside {
 			continue
 		}
-		same := nodesWith(func(other Stored) bool { return other.Value == s.Value })
-		l := found{Stored: s, nodes: same}
-		if lasts(s) {
-			l.nodes |= nodesWith(lasts)
-		}
-		count := (same & present).Len()
-		better := cmp.Or(cmp.Compare((l.nodes&present).Len(), (best.nodes&present).Len()), cmp.Compare(count, most), cmp.Compare(s.Left, best.Left))
-		if better > 0 {
-			best, most = l, count
+		l := found{s, m.nodesWith(stored, s)}
+		order := cmp.Or(
+			cmp.Compare(count(l.nodes), count(best.nodes)),
+			cmp.Compare(count(stored.nodes(l.same)), count(stored.nodes(best.same))),
+			cmp.Compare(l.Left, best.Left),
+		)
+		if order > 0 {
+			best = l
 		}
 	}
 	return best
 }
 
+// read returns what the nodes have under each key.
+func (m *Members) read(ctx context.Context, keys []string, result *Copied) []onNodes {
+	all := make([]onNodes, len(keys))
+	for k := range all {
+		all[k] = make(onNodes, len(m.Nodes))
+	}
+	m.eachWithAVote(result, func(i int, client *redis.Client) error {
+		stored, err := ReadKeys(ctx, client, keys)
+		for k, s := range stored {
+			all[k][i] = s
+		}
+		return err
+	})
+	return all
+}
+
+// store gives each node its values, as [putKeys] does.
+func (m *Members) store(ctx context.Context, byNode [][]Stored, result *Copied) {
+	m.eachWithAVote(result, func(i int, client *redis.Client) error {
+		for part := range slices.Chunk(byNode[i], copyKeys) {
+			if err := putKeys(ctx, client, part); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
 // eachWithAVote calls do for all members at once, except those that do not count for this client
-// or have failed before. It notes in result which nodes fail, and returns all of them.
-func (m *Members) eachWithAVote(result *Copied, do func(i int, client *redis.Client) error) (failed quorum.Set) {
+// or have failed before. It notes in result which nodes fail.
+func (m *Members) eachWithAVote(result *Copied, do func(i int, client *redis.Client) error) {
 	errs := m.each(func(i int, client *redis.Client) error {
 		if why := m.Nodes[i].verdict.Load().refusal; why != nil {
 			return why
@@ -241,58 +255,5 @@ func (m *Members) eachWithAVote(result *Copied, do func(i int, client *redis.Cli
 			result.Unknown = result.Unknown.With(n.Index)
 			result.Err = fmt.Errorf("%s: %w", n.addr, why)
 		}
-	}
-	return result.Unknown
-}
-
-const (
-	// maxMissed is how many keys a process keeps in mind for nodes that have missed them.
-	maxMissed = 65536
-	// missedPause is the time between two tries to copy them.
-	missedPause = time.Second
-)
-
-// CopyLater gives keys to the nodes that have missed them, as soon as all nodes are up. It gives up
-// after ttl, and when the group is closed. It does not block.
-func (g *Group) CopyLater(keys []string, ttl time.Duration) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.closed || len(g.missed) >= maxMissed {
-		return
-	}
-	if g.missed == nil {
-		g.missed = make(map[string]clock.Window)
-		g.background.Go(g.copyMissed)
-	}
-	for _, key := range keys {
-		g.missed[key] = clock.Window{Start: clock.Now(), Length: ttl}
-	}
-}
-
-// copyMissed runs until no key is missed any more.
-func (g *Group) copyMissed() {
-	for more := true; more; {
-		select {
-		case <-time.After(missedPause):
-		case <-g.open.Done():
-			return
-		}
-		m := g.Members.Load()
-		var done map[string]clock.Window
-		if !slices.ContainsFunc(m.Voters, func(n *Node) bool { return n.Down() != nil }) {
-			g.mu.Lock()
-			tried := maps.Clone(g.missed)
-			g.mu.Unlock()
-			if m.Copy(g.open, slices.Sorted(maps.Keys(tried)), false).Err == nil {
-				done = tried
-			}
-		}
-		now := clock.Now()
-		g.mu.Lock()
-		maps.DeleteFunc(g.missed, func(key string, w clock.Window) bool { return w == done[key] || w.Left(now) == 0 })
-		if more = len(g.missed) > 0; !more {
-			g.missed = nil
-		}
-		g.mu.Unlock()
 	}
 }

@@ -1,0 +1,61 @@
+package node
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+)
+
+const (
+	// maxMissed is how many keys a process keeps in mind for nodes that have missed them.
+	maxMissed = 65536
+	// missedPause is the time between two tries to copy them.
+	missedPause = time.Second
+)
+
+// CopyLater gives keys to the nodes that have missed them, as soon as all nodes are up. It gives up
+// after ttl, and when the group is closed. It does not block.
+func (g *Group) CopyLater(keys []string, ttl time.Duration) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.closed || len(g.missed) >= maxMissed {
+		return
+	}
+	if g.missed == nil {
+		g.missed = make(map[string]clock.Window)
+		g.background.Go(g.copyMissed)
+	}
+	for _, key := range keys {
+		g.missed[key] = clock.Window{Start: clock.Now(), Length: ttl}
+	}
+}
+
+// copyMissed runs until no key is missed any more.
+func (g *Group) copyMissed() {
+	for more := true; more; {
+		select {
+		case <-time.After(missedPause):
+		case <-g.open.Done():
+			return
+		}
+		m := g.Members.Load()
+		var done map[string]clock.Window
+		if !slices.ContainsFunc(m.Voters, func(n *Node) bool { return n.Down() != nil }) {
+			g.mu.Lock()
+			tried := maps.Clone(g.missed)
+			g.mu.Unlock()
+			if m.Copy(g.open, slices.Sorted(maps.Keys(tried)), false).Err == nil {
+				done = tried
+			}
+		}
+		now := clock.Now()
+		g.mu.Lock()
+		maps.DeleteFunc(g.missed, func(key string, w clock.Window) bool { return w == done[key] || w.Left(now) == 0 })
+		if more = len(g.missed) > 0; !more {
+			g.missed = nil
+		}
+		g.mu.Unlock()
+	}
+}

@@ -1,0 +1,59 @@
+package node
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// leftover is a ticket or a finished job that one node still has.
+type leftover struct {
+	node  int
+	key   string
+	value protocol.Value
+}
+
+// sweep deletes leftovers. They do no harm on a minority, but that may become a majority. A ticket
+// that is just being made looks the same. So sweep looks twice, and between the looks, every request
+// that was under way has met its deadline (R4).
+func (m *Members) sweep(ctx context.Context, keys []string, result *Copied) {
+	first := m.leftovers(ctx, keys, result)
+	if len(first) == 0 {
+		return
+	}
+	select {
+	case <-time.After(2 * m.Voters[0].cfg.Timeout):
+	case <-ctx.Done():
+		return
+	}
+	gone := make([][]Stored, len(m.Nodes))
+	for l := range m.leftovers(ctx, keys, result) {
+		if first[l] {
+			gone[l.node] = append(gone[l.node], Stored{Key: l.key, Value: l.value})
+		}
+	}
+	m.store(ctx, gone, result)
+}
+
+// leftovers returns the tickets and finished jobs under keys that cannot be the lock: no majority
+// can have one, or a majority has another one.
+func (m *Members) leftovers(ctx context.Context, keys []string, result *Copied) map[leftover]bool {
+	all := make(map[leftover]bool)
+	for part := range slices.Chunk(keys, copyKeys) {
+		for _, stored := range m.read(ctx, part, result) {
+			none := !m.Present().Won(stored.nodes(m.lasts) | result.Unknown)
+			lock := m.lockOf(stored)
+			decided := m.lasts(lock.Stored) && m.Present().Won(stored.nodes(lock.same))
+			for i, s := range stored {
+				// A holder may still rely on a short one, which was freed by force.
+				ended := (s.Value.Ticket() || s.Value.Over()) && s.Left > m.RestartWait()
+				if ended && (none || decided && !lock.same(s)) {
+					all[leftover{i, s.Key, s.Value}] = true
+				}
+			}
+		}
+	}
+	return all
+}

@@ -1,12 +1,16 @@
 package certmagiclock_test
 
 import (
+	"bytes"
 	"context"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/x509"
 	"encoding/pem"
+	"fmt"
+	"log/slog"
 	"math/big"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -15,6 +19,7 @@ import (
 
 	"github.com/caddyserver/certmagic"
 	"go.uber.org/zap"
+	"go.uber.org/zap/zapcore"
 
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/certmagiclock"
@@ -87,7 +92,76 @@ func TestTryLock(t *testing.T) {
 		nodes.Heal()
 		time.Sleep(time.Minute)
 		try(b, true)
-		_ = b.Unlock(t.Context(), "k")
+		if err := b.Unlock(t.Context(), "k"); err != nil {
+			t.Errorf("to unlock a lost lease: got %v", err)
+		}
 		try(a, false)
 	})
+}
+
+// Before certmagic tries again, a host that has lost its lock waits for it anew.
+func TestRenewLockLease(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 3)
+		cutOff := nodes.Locker(redlock.Config{})
+		a, b := certmagiclock.New(nil, cutOff), certmagiclock.New(nil, nodes.Locker(redlock.Config{}))
+		check := func(what string, err error, fails bool) {
+			t.Helper()
+			if (err != nil) != fails {
+				t.Fatalf("%s: got %v, want an error: %t", what, err, fails)
+			}
+		}
+		renew := func(host certmagic.LockLeaseRenewer) error {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			return host.RenewLockLease(ctx, "k", time.Hour)
+		}
+		check("renew without a lock", renew(a), true)
+		check("lock", a.Lock(t.Context(), "k"), false)
+		check("renew", renew(a), false)
+		nodes.CutOff(cutOff)
+		check("lock on the other host", b.Lock(t.Context(), "k"), false)
+		nodes.Heal()
+		check("renew while the other host has the lock", renew(a), true)
+		check("unlock on the other host", b.Unlock(t.Context(), "k"), false)
+		check("renew after that", renew(a), false)
+		if got, err := b.TryLock(t.Context(), "k"); got || err != nil {
+			t.Fatalf("got %t, %v on the other host, want that the lock is held", got, err)
+		}
+		check("unlock", a.Unlock(t.Context(), "k"), false)
+		check("a second unlock", a.Unlock(t.Context(), "k"), true)
+	})
+}
+
+// database is a storage with a password, and without a String method.
+type database struct {
+	certmagic.Storage
+	Password string
+}
+
+// No way to log a Storage shows the fields of the storage that it wraps.
+func TestLogsHaveNoPassword(t *testing.T) {
+	secret := database{Password: "sesame"}
+	for want, wrapped := range map[string]certmagic.Storage{
+		"certmagiclock:certmagiclock_test.database":  secret,
+		"certmagiclock:*certmagiclock_test.database": &secret,
+		"certmagiclock:FileStorage:/certificates":    &certmagic.FileStorage{Path: "/certificates"},
+	} {
+		storage := certmagiclock.New(wrapped, nil)
+		for _, logged := range []any{storage, *storage, struct{ Storage certmagic.Storage }{storage}} {
+			var log bytes.Buffer
+			fmt.Fprintf(&log, "%[1]v\n%+[1]v\n%#[1]v\n%[1]s\n%[1]q\n%[1]d\n", logged)
+			encoder := zapcore.NewJSONEncoder(zap.NewProductionEncoderConfig())
+			logger := zap.New(zapcore.NewCore(encoder, zapcore.AddSync(&log), zap.InfoLevel))
+			logger.Info("", zap.Any("storage", logged))
+			logger.Info("", zap.Reflect("storage", logged))
+			slog.New(slog.NewJSONHandler(&log, nil)).Info("", "storage", logged)
+			slog.New(slog.NewTextHandler(&log, nil)).Info("", "storage", logged)
+			for line := range strings.Lines(log.String()) {
+				if !strings.Contains(line, want) || strings.Contains(line, secret.Password) {
+					t.Errorf("%T: got %q, want %q and no password", logged, line, want)
+				}
+			}
+		}
+	}
 }

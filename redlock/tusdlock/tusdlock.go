@@ -4,11 +4,22 @@
 //	composer := handler.NewStoreComposer()
 //	store.UseIn(composer)
 //	tusdlock.New(locker).UseIn(composer)
+//	uploads, err := handler.NewHandler(handler.Config{
+//		StoreComposer:                    composer,
+//		GracefulRequestCompletionTimeout: 2 * time.Second, // a fifth of the TTL
+//	})
+//	http.Handle("/", tusdlock.Middleware(uploads))
+//
+// When a host loses its lease, the store gets no more bytes of the request. But tusd lets the store
+// go on saving those that it has, for GracefulRequestCompletionTimeout, 10 s by default. Another
+// host may get the upload a fifth of the TTL after a lease was lost for lack of answers, and sooner
+// if the nodes are back by then. So a shorter timeout makes it rarer that two hosts write.
 package tusdlock
 
 import (
 	"context"
 	"errors"
+	"net/http"
 
 	"github.com/tus/tusd/v2/pkg/handler"
 
@@ -29,14 +40,35 @@ func (l Locker) NewLock(id string) (handler.Lock, error) {
 	return &lock{locker: l.locker, key: "tusd/" + id}, nil
 }
 
+// Middleware wraps tusd's handler, so that a request whose lease is lost ends with status 503,
+// after which clients resume their upload. Without it, tusd takes the loss for another request to
+// the same upload, and answers 400, after which clients give up.
+func Middleware(tusd http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		ctx, cancel := context.WithCancelCause(r.Context())
+		defer cancel(nil)
+		tusd.ServeHTTP(w, r.WithContext(context.WithValue(ctx, cancelKey{}, cancel)))
+	})
+}
+
+// cancelKey is the key of the context value that ends a request: a [context.CancelCauseFunc].
+type cancelKey struct{}
+
+// errLost is the cause with which a request ends when its lease is lost. tusd sends the first error
+// to the client. It stops reading the request's body only for causes of its own, such as the second.
+var errLost = errors.Join(
+	handler.NewError("ERR_LOCK_LOST", "the server has lost its lock on the upload: resume it", http.StatusServiceUnavailable),
+	handler.ErrUploadInterrupted,
+)
+
 type lock struct {
 	locker *redlock.Locker
 	key    string
 	lease  *redlock.Lease
 }
 
-// Lock implements [handler.Lock]. It also calls requestUnlock when the lease is lost, so that no
-// host writes to an upload of another.
+// Lock implements [handler.Lock]. It also calls requestUnlock when the lease is lost, so that the
+// store gets no more bytes for an upload that another host may have.
 func (l *lock) Lock(ctx context.Context, requestUnlock func()) error {
 	lease, err := l.locker.Lock(ctx, l.key)
 	switch {
@@ -53,6 +85,9 @@ func (l *lock) Lock(ctx context.Context, requestUnlock func()) error {
 		case <-lease.Done():
 			if !errors.Is(lease.Err(), redlock.ErrLost) {
 				return
+			}
+			if cancel, ok := ctx.Value(cancelKey{}).(context.CancelCauseFunc); ok {
+				cancel(errLost) // first, because only the first cause counts
 			}
 		}
 		requestUnlock()

@@ -91,6 +91,52 @@ func TestSecondUploadTakesOver(t *testing.T) {
 	<-ended
 }
 
+// A request whose lease is lost ends although its client hangs. With Middleware, its status is one
+// after which clients resume.
+func TestLostLease(t *testing.T) {
+	for want, wrap := range map[string]func(http.Handler) http.Handler{
+		"400 Bad Request: ERR_UPLOAD_INTERRUPTED": func(h http.Handler) http.Handler { return h },
+		"503 Service Unavailable: ERR_LOCK_LOST":  tusdlock.Middleware,
+	} {
+		nodes, dir := redlocktest.Start(t, 3), t.TempDir()
+		composer, store := handler.NewStoreComposer(), filestore.New(dir)
+		store.UseIn(composer)
+		tusdlock.New(nodes.Locker(redlock.Config{TTL: 2 * time.Second, NodeTimeout: time.Minute})).UseIn(composer)
+		h, err := handler.NewHandler(handler.Config{BasePath: "/", StoreComposer: composer, Logger: slog.New(slog.NewTextHandler(io.Discard, nil)), NetworkTimeout: time.Minute})
+		if err != nil {
+			t.Fatal(err)
+		}
+		server := httptest.NewServer(wrap(h))
+		defer server.Close()
+		if _, err := store.NewUpload(t.Context(), handler.FileInfo{ID: "one", Size: 6}); err != nil {
+			t.Fatal(err)
+		}
+		hangs, data := io.Pipe()
+		defer data.Close()
+		go func() {
+			_, _ = io.WriteString(data, "abc")
+			for stored := []byte{}; len(stored) == 0 && t.Context().Err() == nil; time.Sleep(time.Millisecond) {
+				stored, _ = os.ReadFile(dir + "/one")
+			}
+			nodes.Disconnect()
+		}()
+		r, err := http.NewRequestWithContext(t.Context(), "PATCH", server.URL+"/one", hangs)
+		if err != nil {
+			t.Fatal(err)
+		}
+		r.Header = http.Header{"Tus-Resumable": {"1.0.0"}, "Upload-Offset": {"0"}, "Content-Type": {"application/offset+octet-stream"}}
+		answer, err := http.DefaultClient.Do(r)
+		if err != nil {
+			t.Fatal(err)
+		}
+		text, _ := io.ReadAll(answer.Body)
+		_ = answer.Body.Close()
+		if got := answer.Status + ": " + string(text); !strings.HasPrefix(got, want) {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
 // The promises that tusd's own test of its memorylocker checks.
 func TestAsMemoryLocker(t *testing.T) {
 	nodes := redlocktest.Start(t, 3)

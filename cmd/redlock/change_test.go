@@ -1,6 +1,7 @@
 package main
 
 import (
+	"strings"
 	"testing"
 	"time"
 )
@@ -20,7 +21,7 @@ func TestInitWithAnotherMaxTTL(t *testing.T) {
 		const advice = "set up for MaxTTL 10s, and init was given 30s: to change it, use redlock nodes set --max-ttl 30s"
 		w.expect(w.run("init", "--max-ttl", "30s", "--durable"), exitFail, advice)
 		w.expect(w.run("init", "--max-ttl", "5s"), exitFail, "init was given 5s")
-		w.expect(w.run("doctor"), exitPass, "note grants no locks for") // they are not durable
+		w.expect(w.run("doctor"), exitPass, "grants no locks for 12s after a restart") // they are not durable
 		w.expect(w.run("init", "--max-ttl", "10s"), exitPass)
 		w.expect(w.run("init"), exitPass)
 		t.Setenv("REDLOCK_MAX_TTL", "30s")
@@ -38,5 +39,32 @@ func TestDoctorNamesValkey(t *testing.T) {
 		w.nodes[0].SetInfo(map[string]string{"redis_version": "7.2.4", "valkey_version": "9.1.0"})
 		w.nodes[1].SetInfo(map[string]string{"redis_version": "7.2.4"})
 		w.expect(w.run("doctor"), exitPass, "a:6379 grants locks (Valkey 9.1.0, ", "b:6379 grants locks (Redis 7.2.4, ")
+	})
+}
+
+// Without a terminal, a change asks nobody. Its first line says what it does.
+func TestChangeInAScript(t *testing.T) {
+	inWorld(t, func(w *world) {
+		o := w.run("nodes", "set", "d")
+		w.expect(o, exitPass, "1 of 1 nodes grant locks")
+		if first, _, _ := strings.Cut(o.stderr, "\n"); first != "redlock: adds d:6379; removes a:6379, b:6379, c:6379; leaves d:6379" {
+			w.Errorf("the first line is %q", first)
+		}
+	})
+}
+
+// A ticket outlives nodes that lose their data one after the other, if a probe asks for each.
+func TestReadyRefills(t *testing.T) {
+	inWorld(t, func(w *world) {
+		ticket := w.must("lock", "--for", "1h", "deploy")
+		for _, n := range w.nodes[:3] {
+			n.Restart(true)
+			w.expect(w.run("status", "--ready", n.Name), exitFail, "that some nodes lacked, and have now: 1")
+			for w.run("status", "--ready", n.Name).code != exitPass {
+				time.Sleep(5 * time.Second)
+			}
+		}
+		w.expect(w.run("lock", "--wait", "0", "deploy"), exitFail, "held by a ticket")
+		w.must("unlock", ticket)
 	})
 }

@@ -98,7 +98,7 @@ func (a *clientFlags) add(flags *pflag.FlagSet) {
 	a.connectionFlags.add(flags, "`ADDR,...` of the nodes, each HOST:PORT or a URL [$REDLOCK_ADDRS]")
 	flags.DurationVar(&a.timeout, "node-timeout", redlock.DefaultNodeTimeout, "give up on a node after `TIME`")
 	flags.Lookup("node-timeout").Annotations = flags.Lookup("addr").Annotations
-	group(flags, "Settings that must be the same for all clients of these nodes", func(flags *pflag.FlagSet) {
+	group(flags, "Settings that the clients of these nodes share", func(flags *pflag.FlagSet) {
 		flags.DurationVar(&a.maxTTL, "max-ttl", 0, "longest TTL of any client, a `TIME` [$REDLOCK_MAX_TTL, or 30s]")
 		flags.StringVar(&a.deployment, "deployment", "", "`NAME` of these nodes together [$REDLOCK_DEPLOYMENT]")
 		flags.BoolVar(&a.plain, "plain", false, plainUsage)

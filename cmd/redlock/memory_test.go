@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"os"
 	"strings"
 	"sync"
 	"testing"
@@ -25,6 +26,9 @@ type world struct {
 // inWorld runs test with five nodes. init are the flags of redlock init.
 func inWorld(t *testing.T, test func(w *world), init ...string) {
 	t.Setenv("REDLOCK_ADDRS", "a,b,c")
+	stdin := os.Stdin
+	os.Stdin = nil // a verb would ask questions on an inherited terminal
+	t.Cleanup(func() { os.Stdin = stdin })
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{T: t}
 		for _, name := range "abcde" {

@@ -44,8 +44,23 @@ func (c *call) statusOfNode(d *inspect.Deployment, addr string) error {
 	if at := slices.IndexFunc(s.Nodes, func(n inspect.Node) bool { return n.Addr == only.Addr }); at >= 0 {
 		only = s.Nodes[at]
 	}
+	if only.Wait > 0 {
+		c.refill(d)
+	}
 	s.Nodes = []inspect.Node{only}
 	return c.finish(result{json: s, text: eachNodeText(s, c.palette), failed: !only.Grants})
+}
+
+// refill gives nodes the tickets and finished jobs that they lack. A probe does that while a node
+// waits, because the next node may be restarted as soon as this one is ready.
+func (c *call) refill(d *inspect.Deployment) {
+	refilled := d.Refill(c.ctx)
+	if refilled.Keys > 0 {
+		c.say(refilled.String())
+	}
+	if refilled.Err != nil && c.ctx.Err() == nil {
+		c.say("nodes may still lack tickets and finished jobs: " + refilled.Err.Error())
+	}
 }
 
 // statusOfKeys is redlock status KEY.

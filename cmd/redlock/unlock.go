@@ -103,6 +103,7 @@ func (c *call) force(key string) error {
 			r.text = entry(strconv.Quote(key), c.palette.bold, "is no lock itself, and too few nodes show whether locks match it: see redlock list")
 			r.failed = true
 		} else if len(meant) > 0 {
+			r.json = several{k, meant}
 			r.text = severalText(key, meant, c.palette)
 			r.failed = true
 		}
@@ -120,6 +121,12 @@ func locksMeantBy(ctx context.Context, d *inspect.Deployment, k inspect.Key) (he
 		held = s.Keys
 	}
 	return slices.DeleteFunc(held, func(k inspect.Key) bool { return k.State != inspect.Held || k.Over }), complete
+}
+
+// several is what --force prints with --json for a key that stands for several locks.
+type several struct {
+	inspect.Key
+	Matches []inspect.Key `json:"matches"`
 }
 
 // severalText says that --force has freed none of the locks that key stands for.

@@ -123,6 +123,7 @@ func TestPatterns(t *testing.T) {
 		w.expect(w.run("unlock", "--force", "deploy/*"), exitFail, "nothing was freed", `"deploy/shop"`, `"deploy/eu/mail"`)
 		w.expect(w.run("unlock", "--force", "deploy/"), exitFail, "nothing was freed", `"deploy/shop"`)
 		w.expect(w.run("unlock", "--force", "exports"), exitFail, "nothing was freed", `"quorumlock:slot:{exports}/2"`)
+		w.expect(w.run("unlock", "--force", "--json", "b*"), exitFail, `"matches":[{"key":"build/shop","state":"held"`)
 		w.expect(w.run("unlock", "--force", "deploy/sh"), exitPass, "free")
 		w.expect(w.run("unlock", "--force", "none/*"), exitPass, "free")
 		if list := w.must("list"); strings.Contains(list, "force") {

@@ -15,7 +15,7 @@ import (
 var scanScript = script("scan")
 
 // scanPage is how many keys one call of the script looks at. The server answers nobody else for 1
-// or 2 ms.
+// to 3 ms.
 const scanPage = 500
 
 // scanned is a lock on one node.

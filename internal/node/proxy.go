@@ -32,7 +32,12 @@ func hangsUpAtHello(ctx context.Context, c net.Conn) bool {
 	}
 	const ping, hello = "*1\r\n$4\r\nping\r\n", "*2\r\n$5\r\nhello\r\n$1\r\n2\r\n"
 	// PING is sent twice: a server with too many clients writes one line before it hangs up.
-	return ask(ping) == nil && ask(ping) == nil && hungUp(ask(hello))
+	for range 2 {
+		if ask(ping) != nil {
+			return false
+		}
+	}
+	return hungUp(ask(hello))
 }
 
 // hungUp reports whether err says that the other side has closed the connection.

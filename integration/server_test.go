@@ -2,17 +2,10 @@ package main
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"errors"
-	"fmt"
-	"math/big"
 	"net"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -111,40 +104,17 @@ func TestUserWithTheRulesOfTheError(t *testing.T) {
 	}
 }
 
-// The redis.conf of the manual makes a node whose user can do what locks need.
-func TestManualsRedisConf(t *testing.T) {
-	t.Parallel()
-	manual, err := os.ReadFile("../docs/production.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, conf, _ := strings.Cut(string(manual), "```conf\n")
-	conf, _, _ = strings.Cut(conf, "```")
-	file := filepath.Join(t.TempDir(), "redis.conf")
-	if err := os.WriteFile(file, []byte(conf), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	c := start(t, testbed.Spec{Nodes: 1, Args: []string{"--include", file}})
-	unlock(t, lock(t, ready(t, []string{"redis://locks:PASSWORD@" + c.Addrs()[0]}, usual), "orders/1"))
-	for user, want := range map[string]string{"locks:PASSWORD": "NOPERM", "admin:ADMIN-PASSWORD": ""} {
-		options, err := redis.ParseURL("redis://" + user + "@" + c.Addrs()[0])
-		if err != nil {
-			t.Fatal(err)
-		}
-		client := redis.NewClient(options)
-		defer client.Close()
-		if err := client.FlushAll(t.Context()).Err(); (err == nil) != (want == "") || !strings.HasPrefix(fmt.Sprint(err), want) && err != nil {
-			t.Errorf("FLUSHALL as %s: got %v", user, err)
-		}
-	}
-}
-
 // Locks travel over TLS, between servers and clients that trust each other's certificates. After
 // the server has closed idle connections, the first try succeeds all the same.
 func TestTLS(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	own, roots := certificate(t, dir)
+	signer := newAuthority(t)
+	signer.issue(t, filepath.Join(dir, "node"))
+	own := signer.issue(t, filepath.Join(dir, "client"))
+	trust(t, filepath.Join(dir, "ca.crt"), signer)
+	roots := x509.NewCertPool()
+	roots.AddCert(signer.Leaf)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -152,8 +122,8 @@ func TestTLS(t *testing.T) {
 	_, port, _ := net.SplitHostPort(listener.Addr().String())
 	listener.Close()
 	c := start(t, testbed.Spec{Nodes: 1, Args: []string{
-		"--tls-port", port, "--tls-auth-clients", "yes", "--tls-ca-cert-file", filepath.Join(dir, "cert.pem"),
-		"--tls-cert-file", filepath.Join(dir, "cert.pem"), "--tls-key-file", filepath.Join(dir, "key.pem"),
+		"--tls-port", port, "--tls-auth-clients", "yes", "--tls-ca-cert-file", filepath.Join(dir, "ca.crt"),
+		"--tls-cert-file", filepath.Join(dir, "node.crt"), "--tls-key-file", filepath.Join(dir, "node.key"),
 	}})
 	addrs := []string{"rediss://localhost:" + port}
 	with := func(config *tls.Config) redlock.Config {
@@ -181,38 +151,4 @@ func TestTLS(t *testing.T) {
 	}
 	refused(t, dial(t, addrs, with(&tls.Config{Certificates: []tls.Certificate{own}})), "certificate signed by unknown authority")
 	refused(t, dial(t, addrs, with(&tls.Config{RootCAs: roots})), "certificate required")
-}
-
-// certificate writes a self-signed certificate for localhost, and its key, into dir, and returns it
-// with the roots that trust it.
-func certificate(t *testing.T, dir string) (tls.Certificate, *x509.CertPool) {
-	t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"}, IsCA: true, BasicConstraintsValid: true,
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-	}
-	cert, err := x509.CreateCertificate(rand.Reader, template, template, &key.PublicKey, key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	private, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	certPEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert})
-	keyPEM := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private})
-	if err := errors.Join(os.WriteFile(filepath.Join(dir, "cert.pem"), certPEM, 0o600), os.WriteFile(filepath.Join(dir, "key.pem"), keyPEM, 0o600)); err != nil {
-		t.Fatal(err)
-	}
-	own, err := tls.X509KeyPair(certPEM, keyPEM)
-	if err != nil {
-		t.Fatal(err)
-	}
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(certPEM)
-	return own, roots
 }

@@ -1,0 +1,74 @@
+package main
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"net"
+	"testing"
+	"time"
+)
+
+// authority signs certificates. They all end within an hour.
+type authority struct{ tls.Certificate }
+
+func newAuthority(t *testing.T) authority {
+	t.Helper()
+	return authority{sign(t, &x509.Certificate{IsCA: true, BasicConstraintsValid: true}, nil)}
+}
+
+// issue writes a new certificate for this machine to path.crt, and its key to path.key.
+func (a authority) issue(t *testing.T, path string) tls.Certificate {
+	t.Helper()
+	names := &x509.Certificate{DNSNames: []string{"localhost"}, IPAddresses: []net.IP{{127, 0, 0, 1}}}
+	issued := sign(t, names, &a.Certificate)
+	key, err := x509.MarshalPKCS8PrivateKey(issued.PrivateKey)
+	if err != nil {
+		t.Fatal(err)
+	}
+	write(t, path+".crt", asPEM("CERTIFICATE", issued.Leaf.Raw))
+	write(t, path+".key", asPEM("PRIVATE KEY", key))
+	return issued
+}
+
+// trust writes the certificates of authorities to a file.
+func trust(t *testing.T, file string, authorities ...authority) {
+	t.Helper()
+	text := ""
+	for _, a := range authorities {
+		text += asPEM("CERTIFICATE", a.Leaf.Raw)
+	}
+	write(t, file, text)
+}
+
+// sign makes a certificate with a new key. Without a signer, the certificate signs itself.
+func sign(t *testing.T, template *x509.Certificate, signer *tls.Certificate) tls.Certificate {
+	t.Helper()
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		t.Fatal(err)
+	}
+	template.Subject = pkix.Name{CommonName: rand.Text()}
+	template.NotBefore = time.Now().Add(-time.Hour)
+	template.NotAfter = time.Now().Add(time.Hour)
+	if signer == nil {
+		signer = &tls.Certificate{Leaf: template, PrivateKey: key}
+	}
+	raw, err := x509.CreateCertificate(rand.Reader, template, signer.Leaf, &key.PublicKey, signer.PrivateKey)
+	if err != nil {
+		t.Fatal(err)
+	}
+	leaf, err := x509.ParseCertificate(raw)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return tls.Certificate{Certificate: [][]byte{raw}, PrivateKey: key, Leaf: leaf}
+}
+
+func asPEM(kind string, raw []byte) string {
+	return string(pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: raw}))
+}

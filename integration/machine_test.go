@@ -1,0 +1,224 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"math/rand/v2"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"syscall"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/testbed"
+)
+
+// machine is a place for one redis-server of a site. The servers of package testbed would not do:
+// they have settings of their own, and these must have only those of the manual.
+type machine struct {
+	site *site
+	dir  string
+	port int
+
+	cmd     *exec.Cmd
+	process *testbed.Worker // nil: no server runs
+}
+
+// Ports lie below those of package testbed, and those of outgoing connections, so that nothing
+// takes one while its server is down.
+var (
+	firstPort  = rand.IntN(8000)
+	portsTaken atomic.Int32
+)
+
+func newMachine(s *site, number int) *machine {
+	m := &machine{site: s, dir: s.path(strconv.Itoa(number))}
+	s.await("a free port", func() error {
+		m.port = 12000 + (firstPort+int(portsTaken.Add(1)))%8000
+		listener, err := net.Listen("tcp", m.addr())
+		if err != nil {
+			return err
+		}
+		return listener.Close()
+	})
+	s.t.Cleanup(func() { crash(m) })
+	return m
+}
+
+func (m *machine) addr() string { return "127.0.0.1:" + strconv.Itoa(m.port) }
+
+func addresses(machines []*machine) string {
+	var all []string
+	for _, m := range machines {
+		all = append(all, m.addr())
+	}
+	return strings.Join(all, ",")
+}
+
+// cli returns what follows -h when redis-cli is to reach this machine.
+func (m *machine) cli() string {
+	flags := "127.0.0.1 -p " + strconv.Itoa(m.port)
+	if m.site.signer != nil {
+		flags += " --tls --cacert ca.crt --cert client.crt --key client.key"
+	}
+	return flags
+}
+
+// conf returns the site's redis.conf, and where this server listens and writes.
+func (m *machine) conf() string {
+	s := m.site
+	lines := []string{
+		s.conf,
+		"bind 127.0.0.1",
+		"dir " + m.dir,
+		"logfile log",
+		"unixsocket " + filepath.Join(m.dir, "socket"), // for the test itself
+	}
+	if s.signer == nil {
+		return strings.Join(append(lines, fmt.Sprint("port ", m.port)), "\n")
+	}
+	lines = append(lines,
+		"port 0",
+		fmt.Sprint("tls-port ", m.port),
+		"tls-cert-file "+s.path("node.crt"),
+		"tls-key-file "+s.path("node.key"),
+		"tls-ca-cert-file "+s.path("ca.crt"),
+	)
+	return strings.Join(lines, "\n")
+}
+
+// startEmpty starts servers without data.
+func startEmpty(machines ...*machine) {
+	for _, m := range machines {
+		if err := os.RemoveAll(m.dir); err != nil {
+			m.site.t.Fatal(err)
+		}
+	}
+	boot(machines...)
+}
+
+// boot starts servers with the data that they have, and waits until they have loaded it.
+func boot(machines ...*machine) {
+	for _, m := range machines {
+		t := m.site.t
+		if m.process != nil {
+			t.Fatalf("%s runs already", m.addr())
+		}
+		if err := os.MkdirAll(m.dir, 0o700); err != nil {
+			t.Fatal(err)
+		}
+		file := filepath.Join(m.dir, "redis.conf")
+		write(t, file, m.conf())
+		m.cmd = exec.Command("redis-server", file)
+		var err error
+		if m.process, err = testbed.StartWorker(m.addr(), m.cmd, nil); err != nil { // it dies with the test
+			t.Fatal(err)
+		}
+	}
+	for _, m := range machines {
+		m.site.await(m.addr(), func() error { return m.do("DBSIZE").Err() })
+	}
+}
+
+// crash kills servers.
+func crash(machines ...*machine) { signalAll(syscall.SIGKILL, machines) }
+
+// shutDown stops servers as a service manager does.
+func shutDown(machines ...*machine) { signalAll(syscall.SIGTERM, machines) }
+
+func signalAll(signal syscall.Signal, machines []*machine) {
+	for _, m := range machines {
+		if m.process != nil {
+			_ = m.cmd.Process.Signal(signal)
+		}
+	}
+	for _, m := range machines {
+		if m.process != nil {
+			_ = m.process.Wait() // its error names the signal
+			m.process = nil
+		}
+	}
+}
+
+// do sends a command as admin, or as locks if redis.conf has no such user.
+func (m *machine) do(command ...any) *redis.Cmd {
+	options := &redis.Options{
+		Network:       "unix",
+		Addr:          filepath.Join(m.dir, "socket"),
+		Username:      "admin",
+		Password:      "ADMIN-PASSWORD",
+		ReadTimeout:   patience,
+		MaxRetries:    -1,
+		DialerRetries: 1,
+	}
+	if !strings.Contains(m.site.conf, "user admin") {
+		options.Username = "locks"
+		options.Password = "PASSWORD"
+	}
+	client := redis.NewClient(options)
+	defer client.Close()
+	return client.Do(m.site.t.Context(), command...)
+}
+
+// must sends a command that must succeed, and returns the reply as text.
+func (m *machine) must(command ...any) string {
+	m.site.t.Helper()
+	reply, err := m.do(command...).Result()
+	if err != nil {
+		m.site.t.Fatalf("%s: %v: %v", m.addr(), command, err)
+	}
+	return fmt.Sprint(reply)
+}
+
+// hasDropped reports whether the server has dropped transactions of its append-only file. Not every
+// version of Redis does that.
+func (m *machine) hasDropped() bool {
+	return regexp.MustCompile(`unexpected_error_replies:[1-9]`).MatchString(m.must("INFO", "stats"))
+}
+
+// rewrite has servers rewrite their append-only files, as they do by themselves at 64 MB.
+func rewrite(machines ...*machine) {
+	for _, m := range machines {
+		m.must("BGREWRITEAOF")
+		m.site.await("the rewrite", func() error {
+			info := m.must("INFO", "persistence")
+			if strings.Contains(info, "aof_rewrite_in_progress:1") || strings.Contains(info, "aof_rewrite_scheduled:1") {
+				return errors.New(info)
+			}
+			return nil
+		})
+	}
+}
+
+// cutPower kills all nodes, which lose their last writes: those of at least one lock of each client.
+func (s *site) cutPower() {
+	s.t.Helper()
+	sizes := map[string]int64{}
+	for _, n := range s.nodes {
+		n.must("CONFIG", "SET", "appendfsync", "always") // so that what came before is in the file
+		n.must("SET", "flush", "", "PX", 1)
+		err := filepath.Walk(n.dir, func(path string, file fs.FileInfo, err error) error {
+			if err == nil && filepath.Ext(path) == ".aof" {
+				sizes[path] = file.Size()
+			}
+			return err
+		})
+		if err != nil {
+			s.t.Fatal(err)
+		}
+	}
+	s.wantLocks()
+	crash(s.nodes...)
+	for path, size := range sizes {
+		if err := os.Truncate(path, size); err != nil {
+			s.t.Fatal(err)
+		}
+	}
+}

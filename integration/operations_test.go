@@ -1,0 +1,546 @@
+package main
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+// trial carries out a procedure of operations.md, and what leads to it.
+type trial struct {
+	procedure string // its heading
+	variant   string
+	run       func(*site)
+}
+
+var trials = []trial{
+	{"Restart a node", "", restartAllTwice},
+	{"Replace a machine", "all of them", replaceAll},
+	{"When no majority of the nodes is left", "power failure", failPower},
+	{"When no majority of the nodes is left", "lost data", loseData},
+	{"Change the list of nodes", "replace one", changeOne},
+	{"Change the list of nodes", "five to three to one", shrink},
+	{"Go back to the earlier nodes", "from others", goBackFromOthers},
+	{"Go back to the earlier nodes", "interrupted", goBackHalfway},
+	{"Start with one Redis", "", startWithOne},
+	{"Grow from one node to three", "", growToThree},
+	{"Raise MaxTTL", "", raiseMaxTTL},
+	{"Lower MaxTTL", "", lowerMaxTTL},
+	{"Rename the deployment", "", rename},
+	{"Make the nodes durable", "", durableOn},
+	{"Make the nodes no longer durable", "", durableOff},
+	{"Renew a password", "", renewPassword},
+	{"Renew certificates", "", renewCertificates},
+	{"Replace the certificate authority", "", replaceAuthority},
+	{"Upgrade clients", "", upgradeClients},
+	{"Update an older redis.conf", "", updateConf},
+}
+
+// Whoever follows operations.md, on servers with the redis.conf of production.md, never has two
+// holders, and keeps tickets and finished jobs. That also holds for the next fault after it.
+func TestOperations(t *testing.T) {
+	// Other tests do not run beside these, which start many servers.
+	for _, trial := range trials {
+		t.Run(strings.TrimSuffix(trial.procedure+", "+trial.variant, ", "), func(t *testing.T) {
+			t.Parallel()
+			s := newSite(t)
+			trial.run(s)
+			if !slices.Contains(s.followed, trial.procedure) {
+				t.Error("the procedure was not carried out")
+			}
+			s.wantKeys(s.nodes...)
+			s.nextFault()
+			s.useTicket()
+			s.judge()
+		})
+	}
+}
+
+// nextFault is the worst that a sound deployment must survive: one node loses its data. A node that
+// is alone may only restart.
+func (s *site) nextFault() {
+	if len(s.nodes) == 1 {
+		s.restart(s.nodes[0])
+	} else {
+		s.replace(s.nodes[0])
+	}
+	s.wantKeys(s.nodes...)
+	s.wantLocks()
+}
+
+func (s *site) restart(n *machine) {
+	s.follow("Restart a node",
+		typed,
+		func(*step) {
+			shutDown(n)
+			boot(n)
+			s.wantKeys(n) // from its own file
+		},
+		typed,
+	)
+}
+
+func restartAllTwice(s *site) {
+	s.open(3)
+	for _, n := range s.nodes {
+		s.restart(n)
+	}
+	rewrite(s.nodes...)
+	s.leaveKeys()
+	for _, n := range s.nodes {
+		s.restart(n)
+	}
+}
+
+func (s *site) replace(n *machine) {
+	s.follow("Replace a machine",
+		func(*step) {
+			crash(n)
+			s.wantLocks()
+		},
+		func(*step) { startEmpty(n) },
+		typed,
+	)
+}
+
+func replaceAll(s *site) {
+	s.open(3)
+	for _, n := range slices.Backward(s.nodes) {
+		s.replace(n)
+	}
+}
+
+// recoverBy ends an outage, with a function that starts the nodes.
+func (s *site) recoverBy(start func()) {
+	s.follow("When no majority of the nodes is left",
+		func(*step) { start() },
+		func(st *step) {
+			st.run()
+			s.wantLocks()
+		},
+		typed, // which does no harm if nodes had their data
+	)
+	s.wantMaxTTL(s.maxTTL)
+}
+
+func failPower(s *site) {
+	s.open(3)
+	s.cutPower()
+	s.recoverBy(func() { boot(s.nodes...) })
+}
+
+// First a majority loses its data. Then all nodes do, and no client remembers their settings.
+func loseData(s *site) {
+	s.setMaxTTL(shortTTL + time.Second) // which empty nodes take; with the default they wait for 36 s
+	s.open(3)
+	s.giveUp(s.keptKeys()...)
+	crash(s.nodes[:2]...)
+	s.recoverBy(func() { startEmpty(s.nodes[:2]...) })
+	crash(s.nodes...)
+	s.stopClients()
+	s.recoverBy(func() {
+		startEmpty(s.nodes...)
+		s.restartClients()
+	})
+	s.leaveKeys()
+}
+
+// without returns the machines that are not among the others.
+func without(machines, others []*machine) []*machine {
+	return slices.DeleteFunc(slices.Clone(machines), func(m *machine) bool { return slices.Contains(others, m) })
+}
+
+// change replaces the list of nodes by the machines with these numbers.
+func (s *site) change(numbers ...int) {
+	next := s.numbers(numbers...)
+	added := without(next, s.nodes)
+	removed := without(s.nodes, next)
+	s.follow("Change the list of nodes",
+		func(*step) {}, // all clients are of this version
+		func(*step) { startEmpty(added...) },
+		func(st *step) {
+			for _, m := range added {
+				s.wantOutput(st.exits(1, "10.0.0.4", m.addr()), "new")
+			}
+			st.typed = true // for each new node, and there may be none
+		},
+		func(st *step) {
+			output := st.run("10.0.0.1,10.0.0.2,10.0.0.4", addresses(next))
+			for _, m := range removed {
+				s.wantOutput(output, m.addr())
+			}
+			s.wantLocks()
+		},
+		func(*step) { s.giveAddresses(next) },
+		func(*step) { shutDown(removed...) },
+	)
+	s.wantKeys(s.nodes...)
+	s.wantMaxTTL(s.maxTTL)
+}
+
+// giveAddresses gives the clients and the shell other addresses.
+func (s *site) giveAddresses(nodes []*machine) {
+	s.nodes = nodes
+	s.restartClients()
+}
+
+func changeOne(s *site) {
+	s.open(3)
+	s.change(1, 2, 4)
+}
+
+func shrink(s *site) {
+	s.open(5)
+	s.change(1, 2, 3)
+	s.nextFault()
+	s.change(1)
+}
+
+// goBack makes the first three machines the nodes again, and stops the others.
+func (s *site) goBack(stopped ...*machine) {
+	earlier := s.machines[:3]
+	s.follow("Go back to the earlier nodes",
+		func(*step) { boot(stopped...) },
+		typed,
+		func(*step) {
+			s.giveAddresses(earlier)
+			shutDown(s.machines[3:]...)
+		},
+	)
+}
+
+// The earlier nodes still have the key of a ticket that was used while they were away.
+func goBackFromOthers(s *site) {
+	s.open(3)
+	s.change(4, 5, 6)
+	s.useTicket()
+	s.goBack(s.machines[:3]...)
+	s.exits(1, `redlock unlock "$(cat ticket)"`)
+	s.exits(0, "redlock run --wait 1m "+s.clients.ticket+" -- true")
+	s.leaveKeys()
+}
+
+func goBackHalfway(s *site) {
+	s.open(3)
+	startEmpty(s.numbers(4, 5)...)
+	ctx, interrupt := context.WithCancel(s.t.Context())
+	defer interrupt()
+	change := s.shell(ctx, "redlock nodes set 10.0.0.1,10.0.0.4,10.0.0.5")
+	if err := change.Start(); err != nil {
+		s.t.Fatal(err)
+	}
+	s.await("the change", func() error {
+		if list, _ := s.try("redlock nodes"); !strings.Contains(list, s.machines[3].addr()) {
+			return errors.New(list)
+		}
+		return nil
+	})
+	interrupt()
+	_ = change.Wait() // it was killed
+	s.goBack()
+}
+
+func startWithOne(s *site) {
+	s.nodes = s.machines[:1]
+	s.follow("Start with one Redis",
+		func(st *step) {
+			s.wantOutput(s.conf, st.says("maxmemory-policy noeviction"))
+			s.wantOutput(s.conf, st.says("appendonly yes"))
+			startEmpty(s.nodes...)
+		},
+		typed,
+	)
+	s.leaveKeys()
+	s.restartClients()
+}
+
+func growToThree(s *site) {
+	startWithOne(s)
+	s.follow("Grow from one node to three",
+		func(*step) { startEmpty(s.numbers(2, 3)...) },
+		typed,
+		func(*step) { s.giveAddresses(s.machines[:3]) },
+	)
+}
+
+// setMaxTTL gives a MaxTTL to the shell, and to clients that start.
+func (s *site) setMaxTTL(d time.Duration) {
+	s.config.MaxTTL = d
+	s.exports = append(s.exports, "REDLOCK_MAX_TTL="+d.String())
+}
+
+func raiseMaxTTL(s *site) {
+	const longer = shortTTL + time.Second
+	s.setMaxTTL(shortTTL)
+	s.open(3)
+	s.follow("Raise MaxTTL",
+		func(*step) {
+			s.setMaxTTL(longer)
+			s.restartClients()
+		},
+		func(st *step) { st.run("1m", longer.String()) },
+	)
+	s.maxTTL = longer
+	s.wantMaxTTL(longer)
+	s.cutPower()
+	s.recoverBy(func() { boot(s.nodes...) })
+}
+
+func lowerMaxTTL(s *site) {
+	s.maxTTL = 2 * shortTTL
+	s.open(3)
+	s.follow("Lower MaxTTL", func(st *step) { st.run("5s", shortTTL.String()) })
+	s.maxTTL = shortTTL
+	s.wantMaxTTL(shortTTL)
+	s.cutPower()
+	s.recoverBy(func() { boot(s.nodes...) })
+}
+
+func rename(s *site) {
+	s.open(3)
+	s.follow("Rename the deployment",
+		func(st *step) {
+			st.run()
+			s.wantLocks()
+		},
+		func(st *step) {
+			s.config.Deployment = "shop"
+			s.exports = append(s.exports, st.says("REDLOCK_DEPLOYMENT")+"=shop")
+			s.restartClients()
+		},
+	)
+	s.wantOutput(s.exits(0, "redlock nodes --json"), `"deployment":"shop"`)
+	s.wantMaxTTL(shortTTL)
+}
+
+// doctorAsClient is what monitoring runs.
+const doctorAsClient = "REDLOCK_USER=locks REDLOCK_PASSWORD_FILE=password redlock doctor"
+
+// makeDurable returns a function that repeats the last step, which marks the nodes.
+func (s *site) makeDurable() (mark func()) {
+	s.follow("Make the nodes durable",
+		func(st *step) {
+			s.edit("appendfsync everysec", st.says("appendfsync always"))
+			s.edit(" +info\n", " +info "+st.says("+config|get")+"\n")
+		},
+		onEachNode,
+		func(st *step) {
+			mark = func() { st.run() }
+			mark()
+		},
+	)
+	s.exits(0, doctorAsClient)
+	return mark
+}
+
+func durableOn(s *site) {
+	s.open(3)
+	mark := s.makeDurable()
+	s.replace(s.nodes[1])
+	mark()
+	rewrite(s.nodes[1:]...)
+	s.leaveKeys()
+	crash(s.nodes...)
+	boot(s.nodes...)
+	s.wantKeys(s.nodes...)
+	s.exits(0, doctorAsClient) // there is no restart wait
+	s.wantMaxTTL(shortTTL)
+}
+
+func durableOff(s *site) {
+	s.open(3)
+	s.makeDurable()
+	s.follow("Make the nodes no longer durable",
+		typed,
+		func(st *step) {
+			s.edit("appendfsync always", st.says("appendfsync everysec"))
+			onEachNode(st)
+		},
+	)
+	s.exits(0, doctorAsClient) // a node that had kept its mark would be a problem
+	s.wantMaxTTL(shortTTL)
+	s.cutPower()
+	s.recoverBy(func() { boot(s.nodes...) })
+}
+
+// reconnect closes the clients' connections, and waits until the clients lock again.
+func (s *site) reconnect() {
+	for _, n := range s.nodes {
+		n.must("CLIENT", "KILL", "USER", "locks")
+	}
+	s.wantLocks()
+}
+
+// One idle client has the password in its addresses, and is forgotten in step 2.
+func renewPassword(s *site) {
+	const password = "n3w>pa$$w<rd"
+	s.open(3)
+	write(s.t, s.path("old"), "PASSWORD\n")
+	write(s.t, s.path("new"), password+"\n")
+	var urls []string
+	for _, n := range s.nodes {
+		urls = append(urls, "redis://locks:PASSWORD@"+n.addr())
+	}
+	forgotten := dial(s.t, urls, s.config)
+	_ = lock(s.t, forgotten, "orders/forgotten").Unlock(s.t.Context())
+
+	refused := regexp.MustCompile(`(?s)reason\nauth\n.* addr=127\.0\.0\.1:`)
+	s.follow("Renew a password",
+		func(st *step) {
+			onEachNode(st)
+			s.edit(" >PASSWORD ", " >PASSWORD >"+password+" ")
+			s.reconnect()
+		},
+		func(*step) { write(s.t, s.path("password"), password+"\n") },
+		typed,
+		func(st *step) {
+			prove(s.t, func() bool { return refused.MatchString(st.run()) })
+			_ = lock(s.t, forgotten, "orders/forgotten").Unlock(s.t.Context()) // on the other nodes
+			_ = forgotten.Close()
+			prove(s.t, func() bool { return !refused.MatchString(st.run()) })
+		},
+		func(st *step) {
+			for _, n := range s.nodes[1:] {
+				st.run("NODE", n.cli())
+			}
+			s.edit(" >PASSWORD ", " ")
+		},
+	)
+	s.reconnect()
+	s.restart(s.nodes[1])
+	s.exits(0, doctorAsClient)
+	for _, n := range s.nodes {
+		if err := n.do("AUTH", "locks", "PASSWORD").Err(); err == nil {
+			s.t.Errorf("%s takes the old password", n.addr())
+		}
+	}
+}
+
+// renew gives nodes and clients new certificates of the site's authority.
+func (s *site) renew() {
+	var node, client tls.Certificate
+	s.follow("Renew certificates",
+		func(st *step) {
+			node = s.signer.issue(s.t, s.path("node"))
+			onEachNode(st)
+			s.reconnect()
+		},
+		func(*step) {
+			client = s.signer.issue(s.t, s.path("client"))
+			s.reconnect()
+		},
+		func(st *step) { s.wantOutput(st.run(), "certificate ends on") },
+	)
+	roots := x509.NewCertPool()
+	roots.AddCert(s.signer.Leaf)
+	for _, n := range s.nodes {
+		conn, err := tls.Dial("tcp", n.addr(), &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{client}})
+		if err != nil {
+			s.t.Fatal(err)
+		}
+		if !conn.ConnectionState().PeerCertificates[0].Equal(node.Leaf) {
+			s.t.Errorf("%s shows its old certificate", n.addr())
+		}
+		conn.Close()
+	}
+}
+
+func renewCertificates(s *site) {
+	s.useTLS()
+	s.open(3)
+	s.renew()
+}
+
+func replaceAuthority(s *site) {
+	s.useTLS()
+	s.open(3)
+	next := newAuthority(s.t)
+	s.follow("Replace the certificate authority",
+		func(st *step) {
+			trust(s.t, s.path("ca.crt"), *s.signer, next)
+			onEachNode(st)
+		},
+		func(*step) {
+			s.signer = &next
+			s.renew()
+		},
+		func(st *step) {
+			trust(s.t, s.path("ca.crt"), next)
+			onEachNode(st)
+			s.reconnect()
+		},
+	)
+}
+
+// The first version has set the nodes up. One of its clients is overlooked, and holds a lock when
+// the nodes change.
+func upgradeClients(s *site) {
+	current := s.program
+	first := released(s.t, firstVersion)
+	s.program = first
+	s.nodes = s.machines[:3]
+	startEmpty(s.nodes...)
+	s.exits(0, "redlock init --max-ttl 10s")
+	s.follow("Upgrade clients",
+		func(st *step) { s.wantOutput(st.exits(2, "redlock", first), st.says("unknown verb")) },
+		func(*step) { s.program = current },
+		typed,
+	)
+	s.wantMaxTTL(shortTTL)
+	s.leaveKeys()
+	s.restartClients()
+
+	urls := strings.Split(addresses(s.nodes), ",")
+	for i := range urls {
+		urls[i] = "redis://locks:PASSWORD@" + urls[i]
+	}
+	overlooked := holdBy(s.t, first, urls, "--ttl", shortTTL.String(), "--max-ttl", shortTTL.String(), "orders/old")
+	overlooked.fence(s.t)
+	defer time.AfterFunc(6*shortTTL, func() { overlooked.input.Close() }).Stop()
+	s.change(1, 2, 3, 4, 5)
+	if s.nodes[0].must("EXISTS", "orders/old") == "1" && s.nodes[1].must("EXISTS", "orders/old") == "1" {
+		s.t.Error("the change has not waited for the lock of the first version")
+	}
+
+	s.program = first
+	s.wantOutput(s.exits(69, "redlock run --no-wait --ttl 1s --max-ttl 10s orders/old -- true"), "upgrade-this-client")
+	s.program = current
+}
+
+// defaultUser matches the line of redis.conf for the user default.
+var defaultUser = regexp.MustCompile(`user default .*\n`)
+
+// The nodes have the first redis.conf of the manual, and two of them were restarted with it.
+func updateConf(s *site) {
+	current := s.conf
+	s.edit(defaultUser.FindString(s.conf), "user default off\n")
+	s.edit(regexp.MustCompile(`user admin .*\n`).FindString(s.conf), "")
+	s.exports = []string{"REDLOCK_USER=locks", "REDLOCK_PASSWORD_FILE=password"}
+	s.open(3)
+	for _, n := range s.nodes[1:] {
+		shutDown(n)
+		boot(n)
+		s.exits(0, "until redlock status --ready "+n.addr()+"; do sleep 5; done")
+	}
+	if s.nodes[1].hasDropped() {
+		s.wantOutput(s.exits(1, "redlock doctor"), strings.TrimSpace(defaultUser.FindString(current)))
+	}
+	s.follow("Update an older redis.conf",
+		func(*step) { s.conf = current },
+		func(st *step) {
+			for _, n := range s.nodes {
+				shutDown(n)
+				boot(n)
+				st.run("ADDRESS", n.addr())
+			}
+		},
+		typed,
+	)
+	s.exports = nil
+}

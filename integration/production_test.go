@@ -1,0 +1,114 @@
+package main
+
+import (
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// With the redis.conf of production.md, only admin can empty a node, and nobody gets in without a
+// password.
+func TestUsersOfProduction(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.setUp(1)
+	flush := "redis-cli -e -h " + s.nodes[0].cli() + " FLUSHALL"
+	s.wantOutput(s.exits(1, flush), "NOAUTH")
+	s.wantOutput(s.exits(1, "REDISCLI_AUTH=any "+flush, "-e", "-e --user default"), "WRONGPASS")
+	s.wantOutput(s.exits(1, "REDISCLI_AUTH=PASSWORD "+flush, "-e", "-e --user locks"), "NOPERM")
+	s.exits(0, "admin 10.0.0.1 FLUSHALL")
+}
+
+// The crontab of the README works on the nodes of production.md: of two hosts, one runs the job,
+// and the other one says nothing.
+func TestCrontabInProduction(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.maxTTL = 10 * time.Second
+	s.setUp(5)
+	crontab := firstBlock(t, readmePage, "crontab")
+	script := regexp.MustCompile(`(?m)^(\S+ ){5}/usr/local/bin/`).ReplaceAllString(crontab, "")
+	script = "unset REDLOCK_ADDRS REDLOCK_USER REDLOCK_PASSWORD_FILE; set -a\n" + script
+	if got := s.exits(0, script, "/usr/local/bin/report", "echo ran"); got != "ran\n" {
+		t.Errorf("the first host: got %q, want the job's output", got)
+	}
+	if got := s.exits(75, script, "/usr/local/bin/report", "echo ran"); got != "" {
+		t.Errorf("the second host: got %q, want nothing", got)
+	}
+}
+
+// openDurable opens a site with three durable nodes. They have the default MaxTTL, so that a lease
+// outlasts a crash also on a busy machine.
+func openDurable(s *site) {
+	s.maxTTL = redlock.DefaultMaxTTL
+	s.open(3)
+	s.makeDurable()
+}
+
+// wantOneHolder locks a key, kills two of the three nodes and starts them again. Then nobody else
+// may get the key. Its holder does not extend the lease, which would give them the key back.
+func (s *site) wantOneHolder() {
+	s.t.Helper()
+	cfg := s.config
+	cfg.TTL = s.maxTTL
+	cfg.NoRenew = true
+	first := lock(s.t, dial(s.t, s.urls(), cfg), "orders/1")
+	// Clients need a second to tell the other nodes what they see.
+	for range 3 {
+		time.Sleep(500 * time.Millisecond)
+		s.wantLocks()
+	}
+	crash(s.nodes[:2]...)
+	boot(s.nodes[:2]...)
+	rival := dial(s.t, s.urls(), s.config)
+	for range 10 {
+		if _, err := rival.TryLock(s.t.Context(), "orders/1"); err == nil && first.Left() > 0 {
+			s.t.Fatal("two holders")
+		}
+		time.Sleep(100 * time.Millisecond)
+	}
+}
+
+// Durable nodes with the redis.conf of production.md keep their locks in a crash.
+func TestCrashOfDurableNodes(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	openDurable(s)
+	rewrite(s.nodes...)
+	s.wantOneHolder()
+	s.exits(0, "redlock doctor") // there is no restart wait
+	s.judge()
+}
+
+// Durable nodes whose append-only file was turned off come back with their mark and old data. They
+// do not grant what they have forgotten.
+func TestCrashWithoutTheAppendOnlyFile(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	openDurable(s)
+	for _, n := range s.nodes[:2] {
+		n.must("CONFIG", "SET", "appendonly", "no")
+	}
+	s.wantOneHolder()
+	s.judge()
+}
+
+// If the user default has no rights, Redis may drop locks while it loads them. Such nodes do not
+// grant them again, and doctor names the line of production.md.
+func TestCrashWithoutRightsForDefault(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	cure := defaultUser.FindString(s.conf)
+	s.edit(cure, "user default off\n")
+	openDurable(s)
+	rewrite(s.nodes...)
+	s.wantOneHolder()
+	s.judge()
+	if !s.nodes[0].hasDropped() {
+		t.Skip("this version of Redis drops no transactions")
+	}
+	s.wantOutput(s.exits(1, "redlock doctor"), strings.TrimSpace(cure))
+}

@@ -1,0 +1,243 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/testbed"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+const (
+	// shortTTL is the MaxTTL of a site, where the manual has 10s.
+	shortTTL = 2 * time.Second
+	// patience is for how long a test waits for what takes seconds on an idle machine.
+	patience = 2 * time.Minute
+)
+
+// site is a deployment as a reader of the manual has it: servers with the redis.conf of
+// production.md, a shell, and clients.
+type site struct {
+	t     *testing.T
+	dir   string // stands for /etc/redlock and /etc/redis, and is the shell's working directory
+	began time.Time
+
+	conf     string     // redis.conf, as the steps have changed it
+	machines []*machine // the manual calls them 10.0.0.1, 10.0.0.2 and so on
+	nodes    []*machine // those whose addresses clients and the shell are given
+	signer   *authority // nil: no TLS
+
+	maxTTL   time.Duration
+	program  string   // the command redlock
+	exports  []string // NAME=VALUE, beside the variables that the manual sets
+	followed []string // the headings of procedures
+
+	config  redlock.Config // of clients that start
+	clients clients
+}
+
+// built is the command redlock of this checkout.
+var built = sync.OnceValues(func() (string, error) {
+	program := filepath.Join(scratch, "redlock")
+	if out, err := exec.Command("go", "build", "-o", program, "../cmd/redlock").CombinedOutput(); err != nil {
+		return "", fmt.Errorf("%w: %s", err, out)
+	}
+	return program, nil
+})
+
+// newSite returns a site at which nothing runs yet.
+func newSite(t *testing.T) *site {
+	t.Helper()
+	if _, err := exec.LookPath("redis-server"); err != nil {
+		missing(t, errors.Join(testbed.ErrMissing, err))
+	}
+	program, err := built()
+	if err != nil {
+		t.Fatal(err)
+	}
+	dir, err := os.MkdirTemp(scratch, "") // short enough for sockets
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := &site{
+		t:       t,
+		dir:     dir,
+		began:   time.Now(),
+		conf:    firstBlock(t, productionPage, "conf"),
+		maxTTL:  shortTTL,
+		program: program,
+		config:  usual,
+	}
+	for i := range 6 {
+		s.machines = append(s.machines, newMachine(s, i+1))
+	}
+	write(t, s.path("password"), "PASSWORD\n")
+	write(t, s.path("admin-password"), "ADMIN-PASSWORD\n")
+	t.Cleanup(s.stopClients)
+	return s
+}
+
+func (s *site) path(name string) string { return filepath.Join(s.dir, name) }
+
+func (s *site) logf(format string, args ...any) {
+	s.t.Helper()
+	s.t.Logf("%5.1fs %s", time.Since(s.began).Seconds(), fmt.Sprintf(format, args...))
+}
+
+// numbers returns the machines with these numbers, which count from 1.
+func (s *site) numbers(numbers ...int) (machines []*machine) {
+	for _, number := range numbers {
+		machines = append(machines, s.machines[number-1])
+	}
+	return machines
+}
+
+// setUp starts the first machines as nodes, and types the commands of production.md.
+func (s *site) setUp(count int) {
+	s.t.Helper()
+	s.nodes = s.machines[:count]
+	startEmpty(s.nodes...)
+	s.exits(0, strings.Join(blocks(read(s.t, productionPage), "sh"), ""), fiveNodes, addresses(s.nodes))
+}
+
+// open sets up nodes, leaves a ticket and a finished job there, and starts the clients.
+func (s *site) open(count int) {
+	s.t.Helper()
+	s.setUp(count)
+	s.leaveKeys()
+	s.restartClients()
+}
+
+// useTLS makes the nodes that start speak only TLS, and want certificates of their clients.
+func (s *site) useTLS() {
+	signer := newAuthority(s.t)
+	s.signer = &signer
+	trust(s.t, s.path("ca.crt"), signer)
+	signer.issue(s.t, s.path("node"))
+	signer.issue(s.t, s.path("client"))
+	s.exports = append(s.exports, "REDLOCK_TLS=1", "REDLOCK_TLS_CA=ca.crt", "REDLOCK_TLS_CERT=client.crt", "REDLOCK_TLS_KEY=client.key")
+}
+
+// edit replaces a text in the redis.conf of all machines. A server reads that when it starts.
+func (s *site) edit(old, new string) {
+	s.t.Helper()
+	if !strings.Contains(s.conf, old) {
+		s.t.Fatalf("redis.conf has no %q", old)
+	}
+	s.conf = strings.Replace(s.conf, old, new, 1)
+}
+
+// The lists of nodes in the manual.
+const (
+	threeNodes = "10.0.0.1,10.0.0.2,10.0.0.3"
+	fiveNodes  = threeNodes + ",10.0.0.4,10.0.0.5"
+)
+
+// shell returns a shell that has read the first lines of operations.md, and runs commands. It
+// replaces the given pairs of texts, and the manual's addresses, paths and times.
+func (s *site) shell(ctx context.Context, commands string, pairs ...string) *exec.Cmd {
+	s.t.Helper()
+	pairs = append(slices.Clone(pairs),
+		"/etc/redlock/", s.dir+"/",
+		"/etc/redis/", s.dir+"/",
+		"--max-ttl 10s", "--max-ttl "+s.maxTTL.String(),
+		"sleep 10", fmt.Sprint("sleep ", s.maxTTL.Seconds()),
+		"sleep 5", "sleep 0.5",
+	)
+	for i, m := range s.machines {
+		name := "10.0.0." + strconv.Itoa(i+1)
+		pairs = append(pairs, "admin "+name, "admin "+m.cli(), name, m.addr())
+	}
+	first := firstBlock(s.t, operationsPage, "sh")
+	script := strings.NewReplacer(threeNodes, addresses(s.nodes), "/etc/redlock/", s.dir+"/").Replace(first)
+	for _, variable := range s.exports {
+		script += "export " + variable + "\n"
+	}
+	// A busy machine needs more time for an answer.
+	script += `redlock() { verb=$1; shift; "$program" "$verb" --node-timeout=5s "$@"; }` + "\n"
+	script += strings.NewReplacer(pairs...).Replace(commands)
+
+	cmd := exec.CommandContext(ctx, "sh", "-ec", script)
+	cmd.Dir = s.dir
+	cmd.Env = append(os.Environ(), "program="+s.program)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	return cmd
+}
+
+// try runs commands in the shell, and returns their output and their exit code.
+func (s *site) try(commands string, pairs ...string) (output string, code int) {
+	s.t.Helper()
+	ctx, cancel := context.WithTimeout(s.t.Context(), patience)
+	defer cancel()
+	cmd := s.shell(ctx, commands, pairs...)
+	out, err := cmd.CombinedOutput()
+	if cmd.ProcessState == nil {
+		s.t.Fatal(err)
+	}
+	return string(out), cmd.ProcessState.ExitCode()
+}
+
+// exits runs commands that must exit with a code, and returns their output.
+func (s *site) exits(want int, commands string, pairs ...string) string {
+	s.t.Helper()
+	output, code := s.try(commands, pairs...)
+	if code != want {
+		end := output[max(0, len(output)-3000):]
+		s.t.Fatalf("got exit code %d, want %d, of\n%s\n%s", code, want, commands, end)
+	}
+	return output
+}
+
+// wantOutput checks that an output has a text, wherever its lines are broken.
+func (s *site) wantOutput(output, text string) {
+	s.t.Helper()
+	if !strings.Contains(strings.Join(strings.Fields(output), " "), text) {
+		s.t.Errorf("want %q in\n%s", text, output)
+	}
+}
+
+// await waits until a function returns no error.
+func (s *site) await(what string, check func() error) {
+	s.t.Helper()
+	deadline := time.Now().Add(patience)
+	for err := check(); err != nil; err = check() {
+		if time.Now().After(deadline) {
+			s.t.Fatalf("waited in vain for %s: %v", what, err)
+		}
+		time.Sleep(50 * time.Millisecond)
+	}
+}
+
+// url returns the address with which a client reaches a node as the user locks.
+func (s *site) url(m *machine) string {
+	url := "://locks@" + m.addr() + "?password_file=" + s.path("password")
+	if s.signer == nil {
+		return "redis" + url
+	}
+	return "rediss" + url + "&tls_ca=" + s.path("ca.crt") + "&tls_cert=" + s.path("client.crt") + "&tls_key=" + s.path("client.key")
+}
+
+func (s *site) urls() (all []string) {
+	for _, n := range s.nodes {
+		all = append(all, s.url(n))
+	}
+	return all
+}
+
+// wantMaxTTL checks the setting that the nodes have.
+func (s *site) wantMaxTTL(want time.Duration) {
+	s.t.Helper()
+	s.wantOutput(s.exits(0, "redlock nodes --json"), fmt.Sprintf(`"max_ttl_ms":%d,`, want.Milliseconds()))
+}

@@ -22,6 +22,10 @@ type clients struct {
 	left      int    // how often keys were left
 	ticket    string // the key of the last ticket
 
+	// truce is locked while nobody tries to get the keys in kept. A try takes the key for a moment on
+	// a node that lacks it, and doctor copies only to a free key.
+	truce sync.RWMutex
+
 	mu   sync.Mutex // guards kept
 	kept []string   // keys that nobody extends, and nobody may get
 }
@@ -97,7 +101,9 @@ func (p *process) covet(ctx context.Context) {
 	s := p.site
 	for testbed.Sleep(ctx, 500*time.Millisecond) == nil {
 		for _, key := range s.keptKeys() {
+			s.clients.truce.RLock()
 			lease, err := p.locker.TryLock(ctx, key)
+			s.clients.truce.RUnlock()
 			if err != nil {
 				continue
 			}

@@ -99,6 +99,8 @@ func restartAllTwice(s *site) {
 }
 
 func (s *site) replace(n *machine) {
+	s.clients.truce.Lock()
+	defer s.clients.truce.Unlock()
 	s.follow("Replace a machine",
 		func(*step) {
 			crash(n)

@@ -19,11 +19,12 @@ import (
 type clients struct {
 	processes [2]*process
 	history   history.History
-	left      int    // how often keys were left
-	ticket    string // the key of the last ticket
+	leases    sync.Map // by key, the last one
+	left      int      // how often keys were left
+	ticket    string   // the key of the last ticket
 
-	// truce is locked while nobody tries to get the keys in kept. A try takes the key for a moment on
-	// a node that lacks it, and doctor copies only to a free key.
+	// truce is locked while nobody tries to get the keys in kept. A try takes the key for a moment
+	// on a node that lacks it, and doctor copies only to a free key.
 	truce sync.RWMutex
 
 	mu   sync.Mutex // guards kept
@@ -86,13 +87,30 @@ func (p *process) contend(ctx context.Context, key string, hold time.Duration) {
 			continue
 		}
 		p.locked.Store(max(p.locked.Load(), int64(a.Called)))
-		for end := s.now() + hold; s.now() < end && lease.Err() == nil && ctx.Err() == nil; {
+		s.takeOver(key, lease)
+		// The lease counts until it was last seen valid. A lost one is released before this goroutine
+		// runs again, so that any later time may lie within the next lease.
+		for now := s.now(); lease.Left() > 0; now = s.now() {
+			a.Trust(now, lease)
+			a.Ended = now
+			if now > a.Returned+hold || ctx.Err() != nil {
+				break
+			}
 			time.Sleep(30 * time.Millisecond)
-			a.Trust(s.now(), lease)
 		}
-		a.End(s.now(), lease)
 		s.clients.history.Add(a)
-		_ = lease.Unlock(context.WithoutCancel(ctx)) // it may be lost
+		if err := lease.Unlock(context.WithoutCancel(ctx)); errors.Is(err, redlock.ErrLost) {
+			s.logf("process %d has lost %s", p.number, key)
+		}
+	}
+}
+
+// takeOver checks that the last lease on a key is over when the next one is there. The judge would
+// not see an overlap that is shorter than the time between two looks at a lease.
+func (s *site) takeOver(key string, next *redlock.Lease) {
+	last, found := s.clients.leases.Swap(key, next)
+	if found && last.(*redlock.Lease).Left() > 0 && next.Left() > 0 {
+		s.t.Errorf("%v: %s has two holders", s.now(), key)
 	}
 }
 

@@ -197,7 +197,7 @@ func rewrite(machines ...*machine) {
 	}
 }
 
-// cutPower kills all nodes, which lose their last writes: those of at least one lock of each client.
+// cutPower kills all nodes, which lose their last writes: at least one lock of each client.
 func (s *site) cutPower() {
 	s.t.Helper()
 	sizes := map[string]int64{}

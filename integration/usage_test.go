@@ -90,8 +90,8 @@ func TestFencesNeedLittleMemory(t *testing.T) {
 	for i := range 2000 {
 		unlock(t, lock(t, l, fmt.Sprint("orders/", i)))
 	}
-	if size := ask(t, c.Nodes()[0], "DBSIZE").(int64); size > 4 {
-		t.Errorf("got %d keys, want the settings, the list of nodes, the fences and the name of this client", size)
+	if size := ask(t, c.Nodes()[0], "DBSIZE").(int64); size > 5 {
+		t.Errorf("got %d keys, want the settings, the list, the unsaved nodes, the fences and this client's name", size)
 	}
 	if fields := ask(t, c.Nodes()[0], "HLEN", "quorumlock:fences").(int64); fields != 65536 {
 		t.Errorf("got %d counters, want 65536", fields)

@@ -97,12 +97,17 @@ var searches = []struct {
 	{"waiting", "VARIANT=CANARY", reached, 0, "and it can be won"},
 
 	// Handing a lease on (Detach and Resume).
-	{"ticket", "R=2 STRANGER=0", holds, 43_000, "a ticket that is used twice gives one holder"},
-	{"ticket", "R=1", holds, 42_000, "the same beside a caller without a ticket"},
+	{"ticket", "R=2 STRANGER=0", holds, 30_000, "a ticket that is used twice gives one holder"},
+	{"ticket", "R=1", holds, 27_000, "the same beside a caller without a ticket"},
 	{"ticket", "R=1 VARIANT=SAME_OWNER", refuted, 0, "Resume needs a new owner"},
 	{"ticket", "R=1 VARIANT=STILL_HELD", refuted, 0, "Detach must end the lease first"},
 	{"ticket", "R=1 VARIANT=ANY_UNDO", refuted, 0, "an undo must compare the owner"},
 	{"ticket", "R=1 VARIANT=LATE_GRANT", refuted, 0, "a late grant would make a ticket look unused"},
+	{"ticket", "R=1 STRANGER=0 OLD_TTL=3", holds, 4_000, "a Resume that fails leaves the ticket its time"},
+	{"ticket", "R=2 STRANGER=0 VARIANT=UNDO_DELETES", refuted, 0, "a Resume that fails must put the ticket back"},
+	{"ticket", "R=1 STRANGER=0 OLD_TTL=3 VARIANT=SHORTENS", refuted, 0, "and must not have shortened it"},
+	{"ticket", "R=2 STRANGER=0 VARIANT=FREE_KEYS", refuted, 0, "a Resume may not be granted a free key"},
+	{"ticket", "R=2 STRANGER=0 VARIANT=ALWAYS_BACK", refuted, 0, "a ticket that has given a lease may not be put back"},
 	{"ticket", "R=1 VARIANT=CANARY", reached, 0, "the model does resume a lease"},
 
 	// Other nodes while clients run (R10).

@@ -1,9 +1,9 @@
 /* ticket: one process hands a lease on to another (Detach and Resume).
  *
  * Process P1 holds a lease on one key. The key has the owner OLD on the nodes. Detach ends the
- * lease in P1, and then returns a ticket with the owner OLD. Resume is an ordinary round with a new
- * owner, in which a node grants the key when it is free or has the owner OLD, which it replaces in
- * the same step.
+ * lease in P1, and then returns a ticket with the owner OLD. Resume is a round with a new owner, in
+ * which a node grants the key only if it has the owner OLD, which it replaces in the same step. The
+ * key keeps its time. The undo of a Resume that has got no lease puts OLD back.
  *
  * R processes resume at the same time, one try each. A stranger, which knows no ticket, makes one
  * ordinary try.
@@ -17,9 +17,10 @@
  *   kept         a new holder has the key on a majority until its window ends;
  *   fence        each lease has a larger fence than all before it. Write-backs take no time here;
  *                fences.pml has late ones;
- *   continuity   when a majority of nodes has replaced OLD, no other process has held the key since
- *                P1. So this happens to at most one process for each ticket. A Resume that was
- *                granted free keys proves nothing of the kind.
+ *   continuity   when a Resume gets a lease, no other process has held the key since P1. So this
+ *                happens to at most one process for each ticket;
+ *   as it was    until a Resume gets a lease, no Resume frees the key of the ticket on a node, or
+ *                shortens its time.
  */
 
 #ifndef R
@@ -48,6 +49,10 @@
 #define ANY_UNDO     3  /* an undo deletes the key whatever its owner is */
 #define LATE_GRANT   4  /* a late grant of P1 creates the key with OLD again, which R4 forbids: continuity is lost */
 #define CANARY       5  /* the right rule, with the claim that no process ever resumes */
+#define UNDO_DELETES 6  /* the undo of a Resume deletes the key */
+#define FREE_KEYS    7  /* a node grants a free key to a Resume, whose undo puts OLD there */
+#define ALWAYS_BACK  8  /* the release of a resumed lease puts OLD back as well */
+#define SHORTENS     9  /* the grant of a Resume gives the key the TTL of the new lease */
 #ifndef VARIANT
 #define VARIANT RIGHT
 #endif
@@ -80,13 +85,14 @@ bit  ticket;      /* Detach has returned it */
 byte phase[A];
 byte age[A];      /* ticks since the round began */
 byte window[A];
-byte grants[A*N]; /* 0: not carried out; 1: carried out, reply lost; 2: heard; 3: heard, and OLD was replaced */
+byte grants[A*N]; /* 0: not carried out; 1: carried out, reply lost; 2: heard */
+bit  leased[A];   /* it has got a lease */
 byte T[A];        /* the largest fence heard */
 
 byte last;        /* the fence handed out last */
 bit  held;        /* another process has held the key since P1 */
 
-hidden byte i, j, count, yes; /* of one step; not part of the state */
+hidden byte i, j, count; /* of one step; not part of the state */
 
 #define MAX(x, y) ((x) > (y) -> (x) : (y))
 
@@ -178,24 +184,23 @@ inline keep(n) {
 
 /* grant: node n grants the free key to a, or replaces OLD. */
 inline grant(a, n, heard) {
-  grants[AT(a, n)] = (heard -> (owner[n] == OLD -> 3 : 2) : 1);
+  grants[AT(a, n)] = (heard -> 2 : 1);
+  count = life[n];
 #if VARIANT == SAME_OWNER
   owner[n] = (owner[n] == OLD -> OLD : OWNER(a));
 #else
   owner[n] = OWNER(a);
 #endif
-  life[n] = TTL;
+  life[n] = (a < R && VARIANT != SHORTENS -> MAX(life[n], TTL) : TTL);
+  assert(life[n] >= count); /* as it was */
 #if FENCES
   counter[n]++;
 #endif
   if
   :: heard ->
      T[a] = MAX(T[a], counter[n]);
-     count = 0; yes = 0;
-     for (i : 0 .. N-1) {
-       count = count + (grants[AT(a, i)] >= 2);
-       yes = yes + (grants[AT(a, i)] == 3)
-     }
+     count = 0;
+     for (i : 0 .. N-1) { count = count + (grants[AT(a, i)] >= 2) }
      if
      :: count >= NEED -> win(a)
      :: else
@@ -218,7 +223,8 @@ inline win(a) {
   }
   if
   :: count >= NEED ->
-     assert(yes < NEED || !held || !CONTINUITY); /* continuity */
+     assert(a >= R || !held || !CONTINUITY); /* continuity */
+     leased[a] = 1;
      phase[a] = HOLDING;
      window[a] = TTL - age[a];
      age[a] = 0;
@@ -249,12 +255,16 @@ inline extend(a) {
 
 /* undo: node n carries out a late undo or release. */
 inline undo(a, n) {
-  owner[n] = FREE; life[n] = 0;
+  if
+  :: a < R && (!leased[a] || VARIANT == ALWAYS_BACK) && VARIANT != UNDO_DELETES -> owner[n] = OLD
+  :: else -> owner[n] = FREE; life[n] = 0
+  fi;
+  assert(a >= R || leased[a] || owner[n] == OLD); /* as it was */
   check()
 }
 
 #define HAS(a, n) (owner[n] == OWNER(a))
-#define TAKES(a, n) (phase[a] != RESTING && grants[AT(a, n)] == 0 && (owner[n] == FREE || owner[n] == OLD && a < R))
+#define TAKES(a, n) (phase[a] != RESTING && grants[AT(a, n)] == 0 && (owner[n] == FREE && (a >= R || VARIANT == FREE_KEYS) || owner[n] == OLD && a < R))
 #if VARIANT == ANY_UNDO
 #define UNDOES(a, n) (phase[a] == OVER && owner[n] != FREE)
 #else

@@ -30,15 +30,18 @@ func (l *Locker) awaitClocks(ctx context.Context) {
 	l.knowsClocks.Store(members.KnowsClocks(clock.Now()))
 }
 
-// askAll sends r to all members, and yields their replies as they come, until ctx ends.
-func (l *Locker) askAll(ctx context.Context, members *node.Members, r *node.Request) iter.Seq2[int, protocol.Reply] {
-	answers := make(answersOfAll, len(members.Nodes))
-	r.Sent, r.To = clock.Now(), answers
-	for _, n := range members.Voters {
-		n.Send(r)
+// askAll sends requests to all members, and yields their replies as they come, until ctx ends.
+func (l *Locker) askAll(ctx context.Context, members *node.Members, requests ...*node.Request) iter.Seq2[int, protocol.Reply] {
+	count := len(requests) * len(members.Voters)
+	answers := make(answersOfAll, count)
+	for _, r := range requests {
+		r.Sent, r.To = clock.Now(), answers
+		for _, n := range members.Voters {
+			n.Send(r)
+		}
 	}
 	return func(yield func(int, protocol.Reply) bool) {
-		for range members.Voters {
+		for range count {
 			select {
 			case a := <-answers:
 				if !yield(a.node, a.reply) {
@@ -53,7 +56,7 @@ func (l *Locker) askAll(ctx context.Context, members *node.Members, r *node.Requ
 	}
 }
 
-// answersOfAll gets one answer of each node. It has room for all of them.
+// answersOfAll gets the answers of all nodes. It has room for all of them.
 type answersOfAll chan answerOfOne
 
 type answerOfOne struct {

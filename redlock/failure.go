@@ -61,22 +61,21 @@ func (f *failure) withContext(ctx context.Context) *failure {
 // final reports whether the call must not ask again: its ctx has ended, the locker is closed, or
 // too many nodes refuse until a setting or a key is changed.
 func (f *failure) final() bool {
-	return f.ctxErr != nil || f == lockerClosed || f.decidedBy(func(r protocol.Reply) bool {
+	refusing := f.nodes(func(r protocol.Reply) bool {
 		why, ok := r.Err.(*node.Error)
 		return ok && why.Permanent
 	})
+	return f.ctxErr != nil || f == lockerClosed || refusing != 0 && !f.members.Rule.Won(^refusing)
 }
 
-// decidedBy reports whether the replies that match are so many that the other nodes are no
-// majority.
-func (f *failure) decidedBy(matches func(protocol.Reply) bool) bool {
-	var nodes quorum.Set
+// nodes returns those whose replies match.
+func (f *failure) nodes(matches func(protocol.Reply) bool) (nodes quorum.Set) {
 	for i, r := range f.replies {
 		if matches(r) {
 			nodes = nodes.With(i)
 		}
 	}
-	return nodes != 0 && f.members.Rule.Vote(0, nodes) == quorum.Lost
+	return nodes
 }
 
 // kind returns a text that two failures share if they differ only in nodes and numbers.

@@ -1,5 +1,11 @@
 package redlock
 
+import (
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+)
+
 // Wanted returns a channel that is closed when another caller waits for the lock, in this process
 // or another one. A holder that can finish early may do so; nothing else depends on it.
 //
@@ -65,9 +71,28 @@ func (c *core) forgetWanted(s *Lease) {
 	}
 }
 
+// wantedAgain is the shortest time after which a second notification of one node is no late one.
+const wantedAgain = time.Second
+
 // Wanted tells the holder of key that another process waits. It implements [node.Listener].
-func (c listener) Wanted(key string) {
+//
+// A grant may reach a far node after its process has got the lock from the others, and has unlocked
+// it. So one node's word is not enough: a majority must tell, or a node must tell again, because
+// the process still waits.
+func (c listener) Wanted(index int, key, owner string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.tellHolder(key)
+	s := c.wanted[key]
+	if s == nil || owner != "" && owner != s.Owner() {
+		return
+	}
+	now := clock.Now()
+	again := s.wantedOn.Has(index) && now.Sub(s.wantedSince) >= wantedAgain
+	if s.wantedOn == 0 {
+		s.wantedSince = now
+	}
+	s.wantedOn = s.wantedOn.With(index)
+	if again || c.group.Members.Load().Rule.Won(s.wantedOn) {
+		c.tellHolder(key)
+	}
 }

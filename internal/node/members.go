@@ -67,6 +67,5 @@ func (m *Members) Settings() Settings {
 	return m.List.Settings[0]
 }
 
-// OnlyInNext reports whether a node is only in the next list, while two count: it cannot know what
-// was locked before.
-func (m *Members) OnlyInNext(node int) bool { return (m.halves[1] &^ m.halves[0]).Has(node) }
+// Changing reports whether two lists count.
+func (m *Members) Changing() bool { return m.halves[1] != 0 }

@@ -211,7 +211,7 @@ func TestRequestsForAnotherList(t *testing.T) {
 		}{
 			{func() *node.Request { return owner.Grant(10*time.Second, 1, node.GrantOptions{}) }, protocol.Unknown},
 			{func() *node.Request { return owner.Extend(10 * time.Second) }, protocol.Unknown},
-			{func() *node.Request { return owner.Release(10*time.Second, nil) }, protocol.Granted},
+			{func() *node.Request { return owner.Release(10*time.Second, node.ReleaseOptions{}) }, protocol.Granted},
 		} {
 			r := c.request()
 			r.List = 2

@@ -42,12 +42,27 @@ func NewProcess() string { return uuid.NewString()[:processDigits] }
 
 // NewOwnerID returns the owner id of an attempt that a process begins at now.
 func NewOwnerID(process string, now time.Time) string {
+	id := newID(process)
+	binary.BigEndian.PutUint32(id[12:], uint32(now.Unix()))
+	return id.String()
+}
+
+// NewSecret returns the secret of a ticket. Unless process is empty, the secret begins with it, so
+// that nodes can tell whose ticket it is. It still has 74 random bits.
+func NewSecret(process string) string {
+	if process == "" {
+		return uuid.NewString()
+	}
+	return newID(process).String()
+}
+
+// newID returns a UUID of version 8 that begins with the id of a process, and is random otherwise.
+func newID(process string) uuid.UUID {
 	id := uuid.New()
 	id[6] = id[6]&0x0f | 0x80
-	binary.BigEndian.PutUint32(id[12:], uint32(now.Unix()))
-	_, _ = hex.Decode(id[:4], []byte(process[:8])) // cannot fail: NewProcess has made it
+	_, _ = hex.Decode(id[:4], []byte(process[:8])) // cannot fail: it is the beginning of a UUID
 	_, _ = hex.Decode(id[4:6], []byte(process[9:]))
-	return id.String()
+	return id
 }
 
 // ShownName returns a process's name without what could control a terminal, and cut at 140
@@ -108,7 +123,7 @@ func (v Value) Age(now time.Time) time.Duration {
 // Who says who the holder is. name is that of its process, if that is known.
 func (v Value) Who(name string) string {
 	if v.Ticket() {
-		return "a ticket"
+		return strings.TrimSuffix("a ticket of "+name, " of ")
 	}
 	return cmp.Or(name, v.OwnerID(), "another program")
 }

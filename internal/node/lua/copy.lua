@@ -9,10 +9,12 @@
 local reply = {}
 for i, key in ipairs(KEYS) do
   local value, ttl = ARGV[2 * i - 1], ARGV[2 * i]
+  local holder = ttl and redis.call('MGET', key)[1] or ''
+  if ttl == '0' and holder == value or ttl and ttl ~= '0' and string.find(holder, '^reserved for ') then
+    redis.call('DEL', key) -- a lock comes before those who wait for it
+  end
   if ttl and ttl ~= '0' then
     redis.call('SET', key, value, 'PX', ttl, 'NX')
-  elseif ttl and redis.call('MGET', key)[1] == value then
-    redis.call('DEL', key)
   end
   reply[2 * i - 1] = string.sub(redis.call('MGET', key)[1] or '', 1, 1000)
   reply[2 * i] = redis.call('PTTL', key)

@@ -1,0 +1,119 @@
+package redlock_test
+
+import (
+	"context"
+	"net"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// forgotten is a connection through a gateway, which forgets it when the era is another one.
+type forgotten struct {
+	net.Conn
+	era   *atomic.Int64
+	born  int64
+	write func(c net.Conn, p []byte) (int, error) // what happens then
+}
+
+func (c forgotten) Write(p []byte) (int, error) {
+	if c.era.Load() != c.born {
+		return c.write(c.Conn, p)
+	}
+	return c.Conn.Write(p)
+}
+
+// A gateway that forgets idle connections costs no call, and leaves no key, whatever it does with
+// the next request.
+func TestGatewayForgetsConnections(t *testing.T) {
+	for name, write := range map[string]func(c net.Conn, p []byte) (int, error){
+		"it resets": func(net.Conn, []byte) (int, error) { return 0, syscall.ECONNRESET },
+		"it drops":  func(_ net.Conn, p []byte) (int, error) { return len(p), nil },
+		"it passes the request on, and resets": func(c net.Conn, p []byte) (int, error) {
+			_, _ = c.Write(p)
+			time.Sleep(time.Millisecond)
+			return 0, syscall.ECONNRESET
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				nodes := startNodes(t, 3)
+				nodes.process(t, redlock.Config{}, 0)
+				var era atomic.Int64
+				var clients []*redis.Client
+				for _, n := range nodes {
+					client := redis.NewClient(&redis.Options{Addr: n.Name, Dialer: func(ctx context.Context, network, addr string) (net.Conn, error) {
+						c, err := n.Connect(ctx, network, addr)
+						return forgotten{c, &era, era.Load(), write}, err
+					}})
+					defer client.Close()
+					clients = append(clients, client)
+				}
+				l := must(redlock.New(clients, redlock.Config{Logger: silent, NoRenew: true}))
+				defer l.Close()
+				forget := func() {
+					time.Sleep(2 * time.Second)
+					era.Add(1)
+				}
+				mustUnlock(t, mustLock(t, l, "warm up"))
+				forget()
+				lease, err := l.TryLock(t.Context(), "k")
+				if err != nil {
+					t.Fatal(err)
+				}
+				forget()
+				if err := lease.Extend(t.Context()); err != nil {
+					t.Error(err)
+				}
+				forget()
+				mustUnlock(t, lease)
+				time.Sleep(time.Second)
+				for _, n := range nodes {
+					if n.Exists("k") {
+						t.Errorf("%s still has the key", n.Name)
+					}
+				}
+			})
+		})
+	}
+}
+
+// A grant that was sent again on a new connection is not carried out a second time after its
+// release, when the first one arrives (R4).
+func TestReleaseOvertakesFirstGrant(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 1)
+		l, links := nodes.process(t, redlock.Config{}, 0)
+		mustUnlock(t, mustLock(t, l, "warm up"))
+		time.Sleep(2 * time.Second)
+		links[0].Slow(400*time.Millisecond, 0)
+		time.AfterFunc(time.Millisecond, func() { links[0].Slow(0, 0) }) // what was sent is still under way
+		mustUnlock(t, must(l.TryLock(t.Context(), "k")))
+		time.Sleep(time.Second)
+		if nodes[0].Exists("k") {
+			t.Error("the node has the key")
+		}
+	})
+}
+
+// Nodes that hang cost a call one NodeTimeout, also if its connections were idle.
+func TestIdleConnectionsToHungNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 1)
+		l, _ := nodes.process(t, redlock.Config{}, 0)
+		mustUnlock(t, mustLock(t, l, "warm up"))
+		time.Sleep(2 * time.Second)
+		nodes[0].SetFault(memory.Hung)
+		began := time.Now()
+		if _, err := l.TryLock(t.Context(), "k"); err == nil || time.Since(began) > 550*time.Millisecond {
+			t.Errorf("got %v after %v", err, time.Since(began))
+		}
+	})
+}

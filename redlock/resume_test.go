@@ -1,0 +1,210 @@
+package redlock_test
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// ticketFor returns a ticket for the key k that is good for an hour, and that all healthy nodes have.
+func ticketFor(t *testing.T, l *redlock.Locker) string {
+	t.Helper()
+	ticket := must(mustLock(t, l, "k").DetachFor(t.Context(), time.Hour))
+	synctest.Wait()
+	return ticket
+}
+
+// wantTicket checks that the nodes keep the key k for a ticket, and for about that long.
+func wantTicket(t *testing.T, nodes distantNodes, left time.Duration) {
+	t.Helper()
+	synctest.Wait()
+	for _, n := range nodes {
+		if value, _ := n.Get("k"); !strings.HasPrefix(value, "ticket ") || (n.TTL("k")-left).Abs() > time.Minute {
+			t.Errorf("%s has %q for %v, want a ticket for %v", n.Name, value, n.TTL("k"), left)
+		}
+	}
+}
+
+// holdersCalls are all that the holder of a ticket can do with it.
+var holdersCalls = map[string]func(t *testing.T, l *redlock.Locker, ticket string) error{
+	"Resume": func(t *testing.T, l *redlock.Locker, ticket string) error {
+		_, err := l.Resume(t.Context(), ticket)
+		return err
+	},
+	"ExtendTicket": func(t *testing.T, l *redlock.Locker, ticket string) error {
+		_, err := l.ExtendTicket(t.Context(), ticket, redlock.Extension{})
+		return err
+	},
+	"UnlockTicket": func(t *testing.T, l *redlock.Locker, ticket string) error {
+		_, err := l.UnlockTicket(t.Context(), ticket)
+		return err
+	},
+}
+
+// The holder of a ticket needs no node that grants new locks. It can use its ticket once, also with
+// blanks around it.
+func TestHolderIsNoNewcomer(t *testing.T) {
+	for trouble, begin := range map[string]func(*memory.Node){
+		"restart wait": func(n *memory.Node) { n.Restart(false) },
+		"full memory":  func(n *memory.Node) { n.SetFull(true) },
+	} {
+		for name, call := range holdersCalls {
+			t.Run(trouble+"/"+name, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					nodes := startNodes(t, 3)
+					first, _ := nodes.process(t, redlock.Config{}, 0)
+					ticket := ticketFor(t, first)
+					for _, n := range nodes {
+						begin(n)
+					}
+					l, _ := nodes.process(t, redlock.Config{}, 0)
+					if _, err := l.TryLock(t.Context(), "other"); !errors.Is(err, redlock.ErrNoQuorum) {
+						t.Fatalf("a newcomer: got %v", err)
+					}
+					if err := call(t, l, " "+ticket+"\r\n"); err != nil {
+						t.Error(err)
+					}
+					if err := call(t, l, ticket); !errors.Is(err, redlock.ErrLost) {
+						t.Errorf("a second time: got %v", err)
+					}
+				})
+			})
+		}
+	}
+}
+
+// One node has missed a ticket, and another one is in trouble when it is to be resumed. The ticket
+// keeps its lock and its time.
+func TestFailedResumeKeepsTheLock(t *testing.T) {
+	for _, fault := range []memory.Fault{memory.Cut, memory.Hung, memory.DropReplies} {
+		for _, name := range []string{"Resume", "ExtendTicket"} {
+			t.Run(fmt.Sprint(name, "/", fault), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					nodes := startNodes(t, 3)
+					first, _ := nodes.process(t, redlock.Config{}, 0)
+					l, _ := nodes.process(t, redlock.Config{}, 0)
+					ticket := ticketFor(t, first)
+					mustUnlock(t, mustLock(t, l, "warm up"))
+					nodes[2].Del("k")
+					nodes[1].SetFault(fault)
+					if err := holdersCalls[name](t, l, ticket); !errors.Is(err, redlock.ErrNoQuorum) || errors.Is(err, redlock.ErrLost) {
+						t.Errorf("got %v", err)
+					}
+					nodes[1].SetFault(memory.Healthy)
+					time.Sleep(time.Minute)
+					wantTicket(t, nodes[:2], 71*time.Minute)
+					if err := holdersCalls[name](t, l, ticket); err != nil {
+						t.Errorf("on healthy nodes: %v", err)
+					}
+				})
+			})
+		}
+	}
+}
+
+// Three callers with one ticket split the votes. One of them gets the lease.
+func TestResumesAtTheSameMoment(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 3)
+		var lockers []*redlock.Locker
+		for near := range nodes {
+			l, links := nodes.process(t, redlock.Config{}, 5*time.Millisecond)
+			links[near].Slow(time.Millisecond, 0)
+			mustUnlock(t, mustLock(t, l, "warm up"))
+			lockers = append(lockers, l)
+		}
+		ticket := ticketFor(t, lockers[0])
+		time.Sleep(time.Second)
+		var leases atomic.Int64
+		var all sync.WaitGroup
+		for _, l := range lockers {
+			all.Go(func() {
+				if _, err := l.Resume(t.Context(), ticket); err == nil {
+					leases.Add(1)
+				}
+			})
+		}
+		all.Wait()
+		if leases.Load() != 1 {
+			t.Errorf("got %d leases", leases.Load())
+		}
+	})
+}
+
+// A resumed lease has its own TTL. Return gives the ticket its lock and its time back.
+func TestReturn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 3)
+		l, _ := nodes.process(t, redlock.Config{NoRenew: true}, 0)
+		ticket := ticketFor(t, l)
+		lease := must(l.Resume(t.Context(), ticket))
+		synctest.Wait()
+		if got := nodes[0].TTL("k"); got != lease.TTL() {
+			t.Errorf("a node keeps the key of the lease for %v", got)
+		}
+		if err := lease.Return(t.Context()); err != nil || lease.Err() == nil {
+			t.Errorf("got %v, and %v from the lease", err, lease.Err())
+		}
+		wantTicket(t, nodes, 72*time.Minute)
+		must(l.UnlockTicket(t.Context(), ticket))
+		must(l.TryLock(t.Context(), "k"))
+	})
+}
+
+// ExtendTicket shortens a lock only if it may, keeps the name of its holder, and changes nothing if
+// the new ticket cannot be saved.
+func TestExtendTicket(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 3)
+		named, _ := nodes.process(t, redlock.Config{Name: "pipeline 7"}, 0)
+		l, _ := nodes.process(t, redlock.Config{}, 0)
+		last := redlock.Ticket{Text: ticketFor(t, named)}
+		full := errors.New("the disk is full")
+		_, err := l.ExtendTicket(t.Context(), last.Text, redlock.Extension{For: 5 * time.Hour, Save: func(redlock.Ticket) error { return full }})
+		if err != full {
+			t.Errorf("got %v", err)
+		}
+		wantTicket(t, nodes, 72*time.Minute)
+		for _, c := range []struct {
+			e    redlock.Extension
+			want time.Duration
+		}{
+			{redlock.Extension{For: 10 * time.Minute}, time.Hour},
+			{redlock.Extension{For: 2 * time.Hour}, 2 * time.Hour},
+			{redlock.Extension{For: 30 * time.Minute, Shorten: true}, 30 * time.Minute},
+		} {
+			next, err := l.ExtendTicket(t.Context(), last.Text, c.e)
+			if err != nil || next.Left.Round(time.Second) != c.want || next.Fence <= last.Fence {
+				t.Fatalf("%+v: got %+v, %v", c.e, next, err)
+			}
+			wantTicket(t, nodes, c.want*6/5)
+			last = next
+		}
+		time.Sleep(20 * time.Minute)
+		if _, err := l.TryLock(t.Context(), "k"); !strings.Contains(fmt.Sprint(err), "held by a ticket of pipeline 7,") {
+			t.Errorf("got %v", err)
+		}
+	})
+}
+
+// A client that the nodes refuse does not unlock a ticket.
+func TestUnlockTicketWithOtherSettings(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 3)
+		l, _ := nodes.process(t, redlock.Config{}, 0)
+		ticket := ticketFor(t, l)
+		stranger, _ := nodes.process(t, redlock.Config{Deployment: "other"}, 0)
+		if _, err := stranger.UnlockTicket(t.Context(), ticket); !strings.Contains(fmt.Sprint(err), "set up for Deployment") {
+			t.Errorf("got %v", err)
+		}
+		wantTicket(t, nodes, 72*time.Minute)
+	})
+}

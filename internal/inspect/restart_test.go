@@ -208,6 +208,11 @@ func TestPowerFailureAfterRaisedMaxTTL(t *testing.T) {
 		if early := mustLock(t, l, "early"); early.TTL() != usual.MaxTTL {
 			t.Errorf("before the list is changed: got a TTL of %v", early.TTL())
 		}
+		time.AfterFunc(time.Second, func() {
+			if _, err := l.TryLock(t.Context(), "meanwhile"); err != nil {
+				t.Errorf("while the list is changed: %v", err)
+			}
+		})
 		d := all.operator(t, "abc", usual)
 		if err := d.Change(t.Context(), nil, node.Settings{MaxTTL: time.Minute}, func(Step) {}); err != nil {
 			t.Fatal(err)

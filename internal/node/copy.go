@@ -84,11 +84,15 @@ type Copied struct {
 //
 // Before that, Copy deletes what is left of tickets and jobs whose end a node has missed.
 func (m *Members) Copy(ctx context.Context, keys []string, lastChance bool) Copied {
-	var result Copied
-	m.sweep(ctx, keys, &result)
+	c := &copier{Members: m, clients: make([]*redis.Client, len(m.Nodes)), lastChance: lastChance}
+	for _, n := range m.Voters {
+		c.clients[n.Index] = Connect(ctx, n.client.Options(), n.cfg.Timeout)
+		defer c.clients[n.Index].Close()
+	}
+	c.sweep(ctx, keys)
 	beside := make(map[string]bool) // what belongs to these locks
 	for part := range slices.Chunk(keys, copyKeys) {
-		for _, s := range m.copySome(ctx, part, lastChance, &result) {
+		for _, s := range c.copySome(ctx, part) {
 			if strings.HasPrefix(s.Key, slotPrefix) {
 				beside[limitPrefix+s.Key[:strings.LastIndexByte(s.Key, '/')+1]] = true
 			}
@@ -97,29 +101,38 @@ func (m *Members) Copy(ctx context.Context, keys []string, lastChance bool) Copi
 			}
 		}
 	}
+	result := c.Copied
 	for part := range slices.Chunk(slices.Sorted(maps.Keys(beside)), copyKeys) {
-		m.copySome(ctx, part, lastChance, &Copied{})
+		c.copySome(ctx, part)
 	}
 	return result
 }
 
+// copier is one call of [Members.Copy].
+type copier struct {
+	*Members
+	Copied
+	clients    []*redis.Client // by node; its own, so that a long copy delays nothing else
+	lastChance bool
+}
+
 // copySome is Copy for as many keys as one call of the script takes. It returns the locks that it
 // has copied.
-func (m *Members) copySome(ctx context.Context, keys []string, lastChance bool, result *Copied) (copied []Stored) {
-	remaining := m.remaining()
+func (c *copier) copySome(ctx context.Context, keys []string) (copied []Stored) {
+	remaining := c.remaining()
 	counts := func(l found) bool { // a majority has it
-		if lastChance {
-			return l.nodes != 0 && m.Present().Won(l.nodes|result.Unknown)
+		if c.lastChance {
+			return l.nodes != 0 && c.Present().Won(l.nodes|c.Unknown)
 		}
-		return m.Present().Won(l.nodes)
+		return c.Present().Won(l.nodes)
 	}
-	gets := make([][]Stored, len(m.Nodes)) // by node
+	gets := make([][]Stored, len(c.Nodes)) // by node
 	var copiedKeys []string
-	for _, stored := range m.read(ctx, keys, result) {
-		l := m.lockOf(stored)
+	for _, stored := range c.read(ctx, keys) {
+		l := c.lockOf(stored)
 		lacking := remaining.Members() &^ l.nodes
 		// A key that is over within a restart wait needs no more than a majority.
-		enough := lacking == 0 || remaining.Won(l.nodes) && l.Left <= m.RestartWait()
+		enough := lacking == 0 || remaining.Won(l.nodes) && l.Left <= c.RestartWait()
 		if counts(l) && !enough {
 			copied = append(copied, l.Stored)
 			copiedKeys = append(copiedKeys, l.Key)
@@ -129,10 +142,10 @@ func (m *Members) copySome(ctx context.Context, keys []string, lastChance bool, 
 	if copied == nil {
 		return nil
 	}
-	m.store(ctx, gets, result)
+	c.store(ctx, gets)
 
-	gone := make([][]Stored, len(m.Nodes))
-	for k, stored := range m.read(ctx, copiedKeys, result) {
+	gone := make([][]Stored, len(c.Nodes))
+	for k, stored := range c.read(ctx, copiedKeys) {
 		s := copied[k]
 		got := quorum.Set(0)
 		for i := range gets {
@@ -140,16 +153,16 @@ func (m *Members) copySome(ctx context.Context, keys []string, lastChance bool, 
 				got = got.With(i)
 			}
 		}
-		switch l := m.lockOf(stored); {
-		case !m.Present().Won(m.nodesWith(stored, s) | result.Unknown): // released meanwhile
+		switch l := c.lockOf(stored); {
+		case !c.Present().Won(c.nodesWith(stored, s) | c.Unknown): // released meanwhile
 			got.Each(func(i int) { gone[i] = append(gone[i], Stored{Key: s.Key, Value: s.Value}) })
 		case !remaining.Won(l.nodes): // others who try to get the key may have it there for a moment
-			result.Weak = s.Key
+			c.Weak = s.Key
 		case l.nodes&got != 0:
-			result.Given++
+			c.Given++
 		}
 	}
-	m.store(ctx, gone, result)
+	c.store(ctx, gone)
 	return copied
 }
 
@@ -169,15 +182,15 @@ func (all onNodes) nodes(matches func(Stored) bool) (nodes quorum.Set) {
 func (s Stored) same(other Stored) bool { return s.Value == other.Value }
 
 // lasts reports whether a value is a lock that outlasts a lease.
-func (m *Members) lasts(s Stored) bool {
-	return s.Left > 0 && (s.Value.Ticket() || s.Value.Over() || s.Value.FollowsList() && s.Left > m.stored.MaxTTL)
+func (c *copier) lasts(s Stored) bool {
+	return s.Left > 0 && (s.Value.Ticket() || s.Value.Over() || s.Value.FollowsList() && s.Left > c.stored.MaxTTL)
 }
 
 // nodesWith returns the nodes that have the lock s. A node may have missed that a job has ended, or
 // that a ticket was replaced by the next one. So all values that outlast a lease are one lock.
-func (m *Members) nodesWith(stored onNodes, s Stored) quorum.Set {
-	if m.lasts(s) {
-		return stored.nodes(s.same) | stored.nodes(m.lasts)
+func (c *copier) nodesWith(stored onNodes, s Stored) quorum.Set {
+	if c.lasts(s) {
+		return stored.nodes(s.same) | stored.nodes(c.lasts)
 	}
 	return stored.nodes(s.same)
 }
@@ -190,14 +203,14 @@ type found struct {
 
 // lockOf returns the lock that most of the present nodes have under one key. Of several values, it
 // has the most frequent one, and then the one that stays longest.
-func (m *Members) lockOf(stored onNodes) (best found) {
-	count := func(nodes quorum.Set) int { return (nodes & m.Present().Members()).Len() }
+func (c *copier) lockOf(stored onNodes) (best found) {
+	count := func(nodes quorum.Set) int { return (nodes & c.Present().Members()).Len() }
 	for _, s := range stored {
 		beside := strings.HasPrefix(s.Key, Prefix) && !strings.HasPrefix(s.Key, slotPrefix)
 		if s.Left <= 0 || !s.Value.Ours() && !beside {
 			continue
 		}
-		l := found{s, m.nodesWith(stored, s)}
+		l := found{s, c.nodesWith(stored, s)}
 		order := cmp.Or(
 			cmp.Compare(count(l.nodes), count(best.nodes)),
 			cmp.Compare(count(stored.nodes(l.same)), count(stored.nodes(best.same))),
@@ -211,12 +224,12 @@ func (m *Members) lockOf(stored onNodes) (best found) {
 }
 
 // read returns what the nodes have under each key.
-func (m *Members) read(ctx context.Context, keys []string, result *Copied) []onNodes {
+func (c *copier) read(ctx context.Context, keys []string) []onNodes {
 	all := make([]onNodes, len(keys))
 	for k := range all {
-		all[k] = make(onNodes, len(m.Nodes))
+		all[k] = make(onNodes, len(c.Nodes))
 	}
-	m.eachWithAVote(result, func(i int, client *redis.Client) error {
+	c.eachWithAVote(func(i int, client *redis.Client) error {
 		stored, err := ReadKeys(ctx, client, keys)
 		for k, s := range stored {
 			all[k][i] = s
@@ -227,8 +240,8 @@ func (m *Members) read(ctx context.Context, keys []string, result *Copied) []onN
 }
 
 // store gives each node its values, as [putKeys] does.
-func (m *Members) store(ctx context.Context, byNode [][]Stored, result *Copied) {
-	m.eachWithAVote(result, func(i int, client *redis.Client) error {
+func (c *copier) store(ctx context.Context, byNode [][]Stored) {
+	c.eachWithAVote(func(i int, client *redis.Client) error {
 		for part := range slices.Chunk(byNode[i], copyKeys) {
 			if err := putKeys(ctx, client, part); err != nil {
 				return err
@@ -239,21 +252,21 @@ func (m *Members) store(ctx context.Context, byNode [][]Stored, result *Copied) 
 }
 
 // eachWithAVote calls do for all members at once, except those that do not count for this client
-// or have failed before. It notes in result which nodes fail.
-func (m *Members) eachWithAVote(result *Copied, do func(i int, client *redis.Client) error) {
-	errs := m.each(func(i int, client *redis.Client) error {
-		if why := m.Nodes[i].verdict.Load().refusal; why != nil {
+// or have failed before. It notes which nodes fail.
+func (c *copier) eachWithAVote(do func(i int, client *redis.Client) error) {
+	errs := c.each(func(i int, _ *redis.Client) error {
+		if why := c.Nodes[i].verdict.Load().refusal; why != nil {
 			return why
 		}
-		if result.Unknown.Has(i) { // it would cost a timeout for each part of the keys
+		if c.Unknown.Has(i) { // it would cost a timeout for each part of the keys
 			return nil
 		}
-		return do(i, client)
+		return do(i, c.clients[i])
 	})
-	for _, n := range m.Voters {
+	for _, n := range c.Voters {
 		if why := errs[n.Index]; why != nil {
-			result.Unknown = result.Unknown.With(n.Index)
-			result.Err = fmt.Errorf("%s: %w", n.addr, why)
+			c.Unknown = c.Unknown.With(n.Index)
+			c.Err = fmt.Errorf("%s: %w", n.addr, why)
 		}
 	}
 }

@@ -151,7 +151,9 @@ func (g *Group) reconsider(change func()) {
 			v = verdict{}
 		}
 		if last := m.Nodes[i].verdict.Swap(&v); v.update.Unsaved != "" && last.update.Unsaved == "" {
-			m.Nodes[i].askInfo() // also in a process that sends nothing else
+			if n := m.Nodes[i]; n.OpenFor(clock.Now()) > 0 { // otherwise its first request, or Check, tells it
+				n.askInfo()
+			}
 		}
 	}
 	for _, n := range g.leaving { // now that nobody begins a request to them

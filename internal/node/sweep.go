@@ -18,37 +18,37 @@ type leftover struct {
 // sweep deletes leftovers. They do no harm on a minority, but that may become a majority. A ticket
 // that is just being made looks the same. So sweep looks twice, and between the looks, every request
 // that was under way has met its deadline (R4).
-func (m *Members) sweep(ctx context.Context, keys []string, result *Copied) {
-	first := m.leftovers(ctx, keys, result)
+func (c *copier) sweep(ctx context.Context, keys []string) {
+	first := c.leftovers(ctx, keys)
 	if len(first) == 0 {
 		return
 	}
 	select {
-	case <-time.After(2 * m.Voters[0].cfg.Timeout):
+	case <-time.After(2 * c.Voters[0].cfg.Timeout):
 	case <-ctx.Done():
 		return
 	}
-	gone := make([][]Stored, len(m.Nodes))
-	for l := range m.leftovers(ctx, keys, result) {
+	gone := make([][]Stored, len(c.Nodes))
+	for l := range c.leftovers(ctx, keys) {
 		if first[l] {
 			gone[l.node] = append(gone[l.node], Stored{Key: l.key, Value: l.value})
 		}
 	}
-	m.store(ctx, gone, result)
+	c.store(ctx, gone)
 }
 
 // leftovers returns the tickets and finished jobs under keys that cannot be the lock: no majority
 // can have one, or a majority has another one.
-func (m *Members) leftovers(ctx context.Context, keys []string, result *Copied) map[leftover]bool {
+func (c *copier) leftovers(ctx context.Context, keys []string) map[leftover]bool {
 	all := make(map[leftover]bool)
 	for part := range slices.Chunk(keys, copyKeys) {
-		for _, stored := range m.read(ctx, part, result) {
-			none := !m.Present().Won(stored.nodes(m.lasts) | result.Unknown)
-			lock := m.lockOf(stored)
-			decided := m.lasts(lock.Stored) && m.Present().Won(stored.nodes(lock.same))
+		for _, stored := range c.read(ctx, part) {
+			none := !c.Present().Won(stored.nodes(c.lasts) | c.Unknown)
+			lock := c.lockOf(stored)
+			decided := c.lasts(lock.Stored) && c.Present().Won(stored.nodes(lock.same))
 			for i, s := range stored {
 				// A holder may still rely on a short one, which was freed by force.
-				ended := (s.Value.Ticket() || s.Value.Over()) && s.Left > m.RestartWait()
+				ended := (s.Value.Ticket() || s.Value.Over()) && s.Left > c.RestartWait()
 				if ended && (none || decided && !lock.same(s)) {
 					all[leftover{i, s.Key, s.Value}] = true
 				}

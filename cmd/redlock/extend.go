@@ -1,35 +1,47 @@
 package main
 
 import (
-	"cmp"
+	"errors"
+	"fmt"
+	"time"
 
 	"github.com/spf13/cobra"
+
+	"github.com/quorumlock/quorumlock/redlock"
 )
 
 func newExtend() *cobra.Command {
 	cmd := &cobra.Command{Use: "extend [TICKET]", Short: "Keep a lock for longer, and print a new ticket", Args: cobra.MaximumNArgs(1)}
-	keep := addFor(cmd, "the ticket is good for `TIME`; the key is free up to a fifth of that later")
-	cmd.Flags().String(nameFlag, "", "`NAME` that others are shown for the ticket")
-	return onNodes(cmd, func(c *call) error {
-		old, err := c.givenTicket()
-		if err != nil {
-			return err
-		}
-		l, err := c.dial()
-		if err != nil {
-			return err
-		}
-		defer l.Close()
-		ctx, stop := c.interruptible()
-		defer stop()
-		lease, err := l.Resume(ctx, old)
-		if err != nil {
-			return lockFailure(err)
-		}
-		t := ticket{Key: lease.Key(), Fence: lease.Fence(), Left: float64(cmp.Or(*keep, lease.TTL()).Milliseconds())}
-		if t.Ticket, err = lease.DetachFor(ctx, *keep); err != nil {
-			return lockFailure(err)
-		}
-		return c.finish(result{json: t, text: t.Ticket + "\n"})
-	})
+	keep := addFor(cmd, "the new ticket is good for `TIME` from now")
+	cmd.Flags().String(nameFlag, "", "`NAME` that others are shown for the ticket; by default it stays")
+	return onNodes(cmd, func(c *call) error { return c.extend(*keep) })
+}
+
+// extend replaces a ticket by one that is good for keep. The old one stays if the new one cannot be
+// printed.
+func (c *call) extend(keep time.Duration) error {
+	old, err := c.givenTicket()
+	if err != nil {
+		return err
+	}
+	l, err := c.dial()
+	if err != nil {
+		return err
+	}
+	defer l.Close()
+	ctx, stop := c.interruptible()
+	defer stop()
+	var unprinted error
+	save := func(t redlock.Ticket) error {
+		unprinted = c.printTicket(ticket{Key: t.Key, Ticket: t.Text, Fence: t.Fence, Left: float64(t.Left.Milliseconds())})
+		return unprinted
+	}
+	_, err = l.ExtendTicket(ctx, old, redlock.Extension{For: keep, Shorten: c.flags.Changed("for"), Save: save})
+	switch {
+	case unprinted != nil:
+		return failure(fmt.Errorf("no new ticket: %w; go on with the old one", unprinted))
+	case errors.Is(err, redlock.ErrNoQuorum), errors.Is(err, redlock.ErrExpired):
+		return failure(fmt.Errorf("%w; go on with the old ticket", withAdvice(err)))
+	}
+	return lockFailure(err)
 }

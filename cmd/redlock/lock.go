@@ -22,7 +22,7 @@ func newLock() *cobra.Command {
 	cmd := &cobra.Command{Use: "lock KEY", Short: "Lock KEY, and print a ticket for it", Args: cobra.ExactArgs(1)}
 	cmd.Flags().DurationVarP(&f.wait, "wait", "w", 0, "while another process holds KEY, give up after `TIME`, or at once with 0; by default never")
 	f.keep = addFor(cmd, "the ticket is good for `TIME`; the key is free up to a fifth of that later")
-	cmd.Flags().String(nameFlag, "", "`NAME` that others are shown for the ticket, such as that of a pipeline; by default redlock@HOST (pid N)")
+	cmd.Flags().String(nameFlag, "", "`NAME` that others are shown for the ticket, such as that of a pipeline")
 	return onNodes(cmd, f.lock)
 }
 
@@ -68,10 +68,7 @@ func (f *lockFlags) acquire(c *call, l *redlock.Locker) (*redlock.Lease, error) 
 // giveUp releases the lock of a ticket that nobody has got, because of why. It returns an error that
 // says what has become of the lock.
 func giveUp(ctx context.Context, l *redlock.Locker, t ticket, why error) error {
-	lease, err := l.Resume(ctx, t.Ticket)
-	if err == nil {
-		err = lease.Unlock(ctx)
-	}
+	_, err := l.UnlockTicket(ctx, t.Ticket)
 	if err != nil && !errors.Is(err, redlock.ErrLost) {
 		return fmt.Errorf("no ticket: %w; %q may stay locked, until redlock unlock --force frees it: %s", why, t.Key, message(err))
 	}

@@ -7,6 +7,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
 // lock says who has the key that it waits for, or that too few nodes answer.
@@ -106,6 +108,99 @@ func TestSavedTickets(t *testing.T) {
 			t.Setenv("REDLOCK_TICKET", save(strings.TrimSpace(next.stdout)))
 			w.expect(w.run("unlock"), exitPass)
 		}
+		w.expect(w.run("list"), exitPass, "locks: 0")
+	})
+}
+
+// left returns for how long the first node keeps a key.
+func (w *world) left(key string) time.Duration {
+	_, _ = w.nodes[0].Get(key) // its clock catches up
+	return w.nodes[0].TTL(key).Round(time.Minute)
+}
+
+// Only --for makes a lock shorter, and only --name gives its ticket another name.
+func TestExtend(t *testing.T) {
+	inWorld(t, func(w *world) {
+		ticket := w.must("lock", "--for", "1h", "--name", "pipeline 7", "deploy")
+		for _, step := range []struct {
+			flags []string
+			left  time.Duration
+			name  string
+		}{
+			{nil, 72 * time.Minute, "pipeline 7"},
+			{[]string{"--for", "5m"}, 6 * time.Minute, "pipeline 7"},
+			{[]string{"--name", "pipeline 8"}, 12 * time.Minute, "pipeline 8"},
+		} {
+			old := ticket
+			ticket = w.must(append([]string{"extend", old}, step.flags...)...)
+			if got := w.left("deploy"); got != step.left {
+				w.Errorf("%q: got %v, want %v", step.flags, got, step.left)
+			}
+			time.Sleep(time.Second)
+			w.expect(w.run("status", "deploy"), exitPass, `"deploy" held by a ticket of `+step.name+",")
+			w.expect(w.run("extend", old), exitFail, "the ticket was used")
+		}
+	})
+}
+
+// However extend fails, the old ticket has the lock, for as long as before.
+func TestFailedExtend(t *testing.T) {
+	for says, extend := range map[string]func(w *world, args ...string) outcome{
+		"no space left on device": func(w *world, args ...string) outcome { return w.runTo(w.ctx, fullDisk{}, args...) },
+		"nobody read the output": func(w *world, args ...string) outcome {
+			return w.runTo(w.interrupted(5*time.Second), w.unread(), args...)
+		},
+		"no quorum": func(w *world, args ...string) outcome {
+			for _, n := range w.nodes[1:] {
+				n.SetFault(memory.Cut)
+				defer n.SetFault(memory.Healthy)
+			}
+			return w.run(args...)
+		},
+	} {
+		inWorld(t, func(w *world) {
+			ticket := w.must("lock", "--for", "1h", "deploy")
+			w.expect(extend(w, "extend", "--for", "5m", ticket), exitFail, says, "go on with the old")
+			if got := w.left("deploy"); got != 72*time.Minute {
+				w.Errorf("%s: the lock has %v left", says, got)
+			}
+			w.must("unlock", w.must("extend", ticket))
+		})
+	}
+}
+
+// Whenever extend is interrupted, it prints a ticket that works, or the old one works.
+func TestInterruptedExtend(t *testing.T) {
+	inWorld(t, func(w *world) {
+		ticket := w.must("lock", "--for", "1h", "deploy")
+		for _, n := range w.nodes {
+			n.Slow(time.Millisecond, 0)
+		}
+		for after := time.Duration(0); ; after += 700 * time.Microsecond {
+			var stdout lines
+			o := w.runTo(w.interrupted(after), &stdout, "extend", ticket)
+			if o.code == exitPass {
+				w.must("unlock", stdout.String())
+				return
+			}
+			w.expect(o, exitFail, "interrupted")
+			w.expect(w.run("status", "deploy"), exitPass, `"deploy" held by a ticket`)
+			if got := w.left("deploy"); got != 72*time.Minute {
+				w.Fatalf("after %v: the lock has %v left", after, got)
+			}
+		}
+	})
+}
+
+// A holder needs no grant: its ticket works while all nodes are in their restart wait.
+func TestTicketInRestartWait(t *testing.T) {
+	inWorld(t, func(w *world) {
+		ticket := w.must("lock", "deploy")
+		for _, n := range w.nodes {
+			n.Restart(false)
+		}
+		w.must("unlock", w.must("extend", ticket))
+		w.expect(w.run("status"), exitFail, "0 of 3 nodes grant locks")
 		w.expect(w.run("list"), exitPass, "locks: 0")
 	})
 }

@@ -40,9 +40,6 @@ func (c *call) unlock() error {
 	if err != nil {
 		return err
 	}
-	if len(c.args) > 0 && !isTicket(text) {
-		return errors.New("not a ticket: to free a key, use redlock unlock --force KEY")
-	}
 	l, err := c.dial()
 	if err != nil {
 		return err
@@ -50,15 +47,14 @@ func (c *call) unlock() error {
 	defer l.Close()
 	ctx, stop := c.interruptible()
 	defer stop()
-	lease, err := l.Resume(ctx, text)
-	if err == nil {
-		err = lease.Unlock(ctx)
-	}
-	if err != nil {
+	t, err := l.UnlockTicket(ctx, text)
+	if err != nil && len(c.args) > 0 && !isTicket(text) {
+		return errors.New("not a ticket: to free a key, use redlock unlock --force KEY")
+	} else if err != nil {
 		return lockFailure(err)
 	}
-	if err := c.print(result{json: ticket{Key: lease.Key(), Fence: lease.Fence()}}); err != nil {
-		return failure(fmt.Errorf("%q is unlocked, but: %w", lease.Key(), err))
+	if err := c.print(result{json: ticket{Key: t.Key, Fence: t.Fence}}); err != nil {
+		return failure(fmt.Errorf("%q is unlocked, but: %w", t.Key, err))
 	}
 	return nil
 }

@@ -49,7 +49,7 @@ func (l *Locker) askAll(ctx context.Context, members *node.Members, requests ...
 				}
 			case <-ctx.Done():
 				return
-			case <-l.closing:
+			case <-l.open.Done():
 				return
 			}
 		}

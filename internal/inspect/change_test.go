@@ -262,3 +262,24 @@ func TestTwoOperators(t *testing.T) {
 		}
 	})
 }
+
+// A change is interrupted, and the next one goes back at once. A holder that never sees the list
+// between them keeps its lease, although the nodes that return are emptied.
+func TestLeaseOutlivesAChangeBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcde")
+		all.ready(t, "abc")
+		for range 5 {
+			lease := mustLock(t, all.locker(t, "abc", redlock.Config{}), "key")
+			interrupted, cancel := context.WithTimeout(t.Context(), 9*time.Second)
+			_ = all.operator(t, "abc", usual).Change(interrupted, addrs("ade"), usual, func(Step) {})
+			cancel()
+			all.change(t, "abc", "")
+			if err := lease.Unlock(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+			all['d'].Restart(true)
+			all['e'].Restart(true)
+		}
+	})
+}

@@ -92,7 +92,7 @@ func (m *Members) Copy(ctx context.Context, keys []string, lastChance bool) Copi
 	c.sweep(ctx, keys)
 	beside := make(map[string]bool) // what belongs to these locks
 	for part := range slices.Chunk(keys, copyKeys) {
-		for _, s := range c.copySome(ctx, part) {
+		for _, s := range c.copyAll(ctx, part) {
 			if strings.HasPrefix(s.Key, slotPrefix) {
 				beside[limitPrefix+s.Key[:strings.LastIndexByte(s.Key, '/')+1]] = true
 			}
@@ -103,7 +103,7 @@ func (m *Members) Copy(ctx context.Context, keys []string, lastChance bool) Copi
 	}
 	result := c.Copied
 	for part := range slices.Chunk(slices.Sorted(maps.Keys(beside)), copyKeys) {
-		c.copySome(ctx, part)
+		c.copyAll(ctx, part)
 	}
 	return result
 }
@@ -116,9 +116,30 @@ type copier struct {
 	lastChance bool
 }
 
-// copySome is Copy for as many keys as one call of the script takes. It returns the locks that it
-// has copied.
-func (c *copier) copySome(ctx context.Context, keys []string) (copied []Stored) {
+// copyAll is Copy for as many keys as one call of the script takes. It returns the locks that it has
+// copied. Others who try to get a key may have it on a node for a moment, so it tries several times.
+func (c *copier) copyAll(ctx context.Context, keys []string) (copied []Stored) {
+	const tries, pause = 5, 20 * time.Millisecond
+	copied, blocked := c.copyOnce(ctx, keys)
+	for try := 1; try < tries && blocked != nil; try++ {
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+		}
+		_, blocked = c.copyOnce(ctx, slices.Sorted(maps.Keys(blocked)))
+	}
+	for key, nodes := range blocked {
+		c.Err = cmp.Or(c.Err, fmt.Errorf("another owner has %q on some nodes", key))
+		if !c.remaining().Won(nodes) {
+			c.Weak = key
+		}
+	}
+	return copied
+}
+
+// copyOnce is one try of copyAll. blocked has the keys that a node has not taken, and the nodes that
+// have their locks.
+func (c *copier) copyOnce(ctx context.Context, keys []string) (copied []Stored, blocked map[string]quorum.Set) {
 	remaining := c.remaining()
 	counts := func(l found) bool { // a majority has it
 		if c.lastChance {
@@ -140,7 +161,7 @@ func (c *copier) copySome(ctx context.Context, keys []string) (copied []Stored) 
 		}
 	}
 	if copied == nil {
-		return nil
+		return nil, nil
 	}
 	c.store(ctx, gets)
 
@@ -156,14 +177,17 @@ func (c *copier) copySome(ctx context.Context, keys []string) (copied []Stored) 
 		switch l := c.lockOf(stored); {
 		case !c.Present().Won(c.nodesWith(stored, s) | c.Unknown): // released meanwhile
 			got.Each(func(i int) { gone[i] = append(gone[i], Stored{Key: s.Key, Value: s.Value}) })
-		case !remaining.Won(l.nodes): // others who try to get the key may have it there for a moment
-			c.Weak = s.Key
+		case got&^(l.nodes|c.Unknown) != 0, !remaining.Won(l.nodes):
+			if blocked == nil {
+				blocked = make(map[string]quorum.Set)
+			}
+			blocked[s.Key] = l.nodes
 		case l.nodes&got != 0:
 			c.Given++
 		}
 	}
 	c.store(ctx, gone)
-	return copied
+	return copied, blocked
 }
 
 // onNodes is what each node has under one key, by its index.

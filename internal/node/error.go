@@ -8,6 +8,7 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -123,6 +124,27 @@ func serverError(err redis.Error) *Error {
 	}
 	return e
 }
+
+// about returns the error of a request for keys. If the Redis user may not use one of them, it names
+// the patterns that the user needs.
+func (e *Error) about(keys []any) *Error {
+	said, _, _ := strings.Cut(e.text, " (the Redis user needs")
+	var patterns []string
+	for _, key := range keys {
+		if key := key.(string); !strings.HasPrefix(key, Prefix) {
+			patterns = append(patterns, strconv.Quote("~"+globEscaper.Replace(key)))
+		}
+	}
+	if e.Check != "acl" || !strings.Contains(said, " key") || patterns == nil {
+		return e
+	}
+	named := *e
+	named.text = fmt.Sprintf("%s (the Redis user needs a pattern such as %s, beside ~%s*)", said, strings.Join(patterns, " and "), Prefix)
+	return &named
+}
+
+// globEscaper makes a pattern of a key. A rule of an ACL cannot have a blank.
+var globEscaper = strings.NewReplacer(`\`, `\\`, "*", `\*`, "?", `\?`, "[", `\[`, " ", "?")
 
 func hasPrefix(text string, prefixes []string) bool {
 	return slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(text, p) })

@@ -401,3 +401,20 @@ func TestNeedOfBothLists(t *testing.T) {
 		t.Errorf("got %d, want more than the two nodes that grant locks", got)
 	}
 }
+
+// A Redis user who may not use a key is told which pattern it lacks.
+func TestMissingPattern(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n, l := oneNode(t, func(*memory.Node) {})
+		n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+			if slices.Contains(args, "nightly report*") {
+				c.WriteError("NOPERM this user has no permissions to access one of the keys used as arguments")
+				return true
+			}
+			return n.Answer(c, cmd, args...)
+		})
+		if _, err := l.Lock(t.Context(), "nightly report*"); !strings.Contains(fmt.Sprint(err), `a pattern such as "~nightly?report\\*"`) {
+			t.Errorf("got %v", err)
+		}
+	})
+}

@@ -69,3 +69,6 @@ func (m *Members) Settings() Settings {
 
 // Changing reports whether two lists count.
 func (m *Members) Changing() bool { return m.halves[1] != 0 }
+
+// Joining returns the nodes that are only in the next list, while two count.
+func (m *Members) Joining() quorum.Set { return m.halves[1] &^ m.halves[0] }

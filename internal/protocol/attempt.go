@@ -22,7 +22,7 @@ const (
 	// writeBackMargin is added to the next fence after a node refused to write back the last one;
 	// doubled after each refusal (R5).
 	writeBackMargin = 2 * time.Millisecond
-	// promptRound is the longest grant round whose votes need no confirmation: see [Attempt.prompt].
+	// promptRound is for how long the votes of a grant round need no confirmation: see [Attempt.prompt].
 	// [RegrantAfter] relies on it for the rounds of all other clients.
 	promptRound = 400 * time.Millisecond
 )
@@ -115,6 +115,8 @@ type Attempt struct {
 	agreed   quorum.Set // granters that have stored exactly that fence
 	counter  uint64     // the largest counter that nodes have shown while the fence was written back
 	farthest uint64     // the largest fence that a node granted with [Reply.FarAhead]
+	// fresh closes when the oldest vote of the grant round must be confirmed; zero before the first.
+	fresh clock.Window
 	// confirmed is the rule of the last round that acquired or extended the lease. Another client can
 	// have the key only if it has a majority by this rule: the lease may have moved to another list of
 	// nodes since.
@@ -242,6 +244,7 @@ func (a *Attempt) Paused(now clock.Instant, stopped time.Duration) []Effect {
 	for _, w := range []*clock.Window{&a.grant.time, &a.round.time, &a.window, &a.holding, &a.untilExtend} {
 		w.Start = w.Start.Add(-stopped)
 	}
+	a.fresh.Length -= stopped
 	a.grant.time.Length += stopped
 	a.round.time.Length += stopped
 	a.expire(now)
@@ -272,6 +275,12 @@ func (a *Attempt) Next(now clock.Instant) (next time.Duration, ok bool) {
 func (a *Attempt) onGrant(now clock.Instant, node int, reply Reply) {
 	if a.grant.replied.Has(node) {
 		return
+	}
+	if reply.Vote == Granted || reply.FarAhead {
+		vote := clock.Window{Start: cmp.Or(reply.Sent, a.Started()), Length: promptRound}
+		if a.fresh == (clock.Window{}) || vote.Left(now) < a.fresh.Left(now) {
+			a.fresh = vote
+		}
 	}
 	if reply.FarAhead {
 		a.farthest, reply.Fence = max(a.farthest, reply.Fence), 0
@@ -310,7 +319,7 @@ func (a *Attempt) onGrant(now clock.Instant, node int, reply Reply) {
 // A node may vote, lose its data, and give the key back to another holder. If that holder's key
 // then expires on a further node, which votes too, both have a majority. [RegrantAfter] makes this
 // take longer than promptRound. Votes that are older must be confirmed.
-func (a *Attempt) prompt(now clock.Instant) bool { return now.Sub(a.Started()) <= promptRound }
+func (a *Attempt) prompt(now clock.Instant) bool { return a.fresh.Left(now) > 0 }
 
 // RegrantAfter returns how long after it has lost its data a node may give the key back to a lease
 // with this TTL (R6). The prompt rounds in which the node has voted before must be over when a key

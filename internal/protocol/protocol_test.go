@@ -60,7 +60,7 @@ func story(l *Attempt, script string) string {
 			if word == "both" {
 				rule = quorum.Majorities(l.rule.Members(), next)
 			}
-			effects, _ = l.Move(now, rule, time.Hour)
+			effects, _ = l.Move(now, rule, 0, time.Hour)
 		default:
 			if n, _ := fmt.Sscanf(word, "%d%c%d", &node, &sign, &fence); n >= 2 {
 				vote := map[byte]Vote{'+': Granted, '-': Refused, '?': Unknown}[sign]
@@ -110,7 +110,8 @@ func TestLease(t *testing.T) {
 		{"a majority that comes after the window is useless", "start 0+100 7900 1+100", "grant{0 1 2} release{0 1 2} FAILED"},
 		{"extended at a third of the TTL, each time up to 10 % earlier or later than others", "start 0+100 1+100 3000 tick 0+0 1+0 6000 tick", "grant{0 1 2} ACQUIRED extend{0 1 2} EXTENDED extend{0 1 2}"},
 		{"the window closes before the keys expire", "start 0+100 1+100 7748 tick", "grant{0 1 2} ACQUIRED ENDED release{0 1 2}"},
-		{"the window counts from the start of the round, and not from the last grant", "start 0+100 400 1+100 7748 tick", "grant{0 1 2} ACQUIRED ENDED release{0 1 2}"},
+		{"the window counts from the start of the round, and not from the last grant", "start 0+100 390 1+100 7748 tick", "grant{0 1 2} ACQUIRED ENDED release{0 1 2}"},
+		{"old votes are confirmed", "start 0+100 400 1+100 0+0 1+0", "grant{0 1 2} write_back{0 1}to100 ACQUIRED"},
 		{"the window counts from the start of the extend", "start 0+100 1+100 3000 tick 3400 0+0 1+0 10749 tick", "grant{0 1 2} ACQUIRED extend{0 1 2} EXTENDED ENDED release{0 1 2}"},
 		{"an extend that is late counts while the lease is held", "start 0+100 1+100 3000 tick 3500 tick 0+0 7000 1+0 7900 tick", "grant{0 1 2} ACQUIRED extend{0 1 2} EXTENDED extend{0 1 2}"},
 		{"a node that lost the key grants it again", "start 0+100 1+100 3000 tick 0- 1+0 2+0", "grant{0 1 2} ACQUIRED extend{0 1 2} grant{0} EXTENDED"},
@@ -278,7 +279,7 @@ func TestShorterTTL(t *testing.T) {
 		l := Attempt{p: params()}
 		story(&l, "start 0+100 1+100 10")
 		shorter := l.p.TTL / 2
-		l.Move(clock.At(10*ms, 10*ms), l.rule, shorter)
+		l.Move(clock.At(10*ms, 10*ms), l.rule, 0, shorter)
 		story(&l, answers)
 		if got, most := l.Usable(clock.At(10*ms, 10*ms)), clock.NewWindow(clock.Instant{}, shorter).Length; got > most {
 			t.Errorf("after %q: got %v left, want at most %v", answers, got, most)

@@ -19,7 +19,7 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
-	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -329,7 +329,7 @@ func TestNames(t *testing.T) {
 func TestWhyALeaseIsLost(t *testing.T) {
 	for want, lose := range map[string]func(c *redis.Client){
 		"lease lost: the key was deleted by hand (need 2 of 3": func(c *redis.Client) { c.Del(context.Background(), "k") },
-		"unlocked by force by ann":                             func(c *redis.Client) { _, _ = node.Force(context.Background(), c, "k", "ann") },
+		"unlocked by force by ann":                             func(c *redis.Client) { _, _ = inspect.ForceOn(context.Background(), c, "k", "ann", time.Minute) },
 		"lost data":                                            func(c *redis.Client) { c.FlushAll(context.Background()) },
 	} {
 		inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {

@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -107,7 +107,7 @@ func TestEndedByForce(t *testing.T) {
 				time.Sleep(3 * time.Second)
 				var errs []error
 				for _, i := range c.forced {
-					_, err := node.Force(t.Context(), clients[i], "k", "ann")
+					_, err := inspect.ForceOn(t.Context(), clients[i], "k", "ann", time.Minute)
 					errs = append(errs, err)
 				}
 				for _, i := range c.deleted {

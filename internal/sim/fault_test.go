@@ -162,7 +162,7 @@ func (w *world) force(ctx context.Context, r *rand.Rand) {
 		ended := make(map[protocol.Value]int)
 		for _, c := range clients {
 			limited, cancel := context.WithTimeout(ctx, timeout)
-			if holder, err := node.Force(limited, c, key, "sim"); err == nil && holder.OwnerID() != "" {
+			if holder, err := inspect.ForceOn(limited, c, key, "sim", time.Minute); err == nil && holder.OwnerID() != "" {
 				if ended[holder]++; ended[holder] == len(w.nodes)/2+1 {
 					w.count(&w.tally.forced)
 				}

@@ -5,6 +5,7 @@ import (
 	"iter"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/quorum"
@@ -31,7 +32,7 @@ func (l *Locker) awaitClocks(ctx context.Context) {
 }
 
 // askAll sends requests to all members, and yields their replies as they come, until ctx ends.
-func (l *Locker) askAll(ctx context.Context, members *node.Members, requests ...*node.Request) iter.Seq2[int, protocol.Reply] {
+func (l *Locker) askAll(ctx context.Context, members *members.Members, requests ...*node.Request) iter.Seq2[int, protocol.Reply] {
 	count := len(requests) * len(members.Voters)
 	answers := make(answersOfAll, count)
 	for _, r := range requests {

@@ -4,12 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 	"time"
-	"unicode"
 
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/quorum"
@@ -23,7 +22,7 @@ import (
 type failure struct {
 	// cause is ErrHeld, ErrNoQuorum, ErrExpired, ErrLost or ErrClosed, or an error that wraps one.
 	cause   error
-	members *node.Members    // that were asked; nil if none was
+	members *members.Members // that were asked; nil if none was
 	replies []protocol.Reply // by node
 	ctxErr  error            // how the caller's context ended, if it did
 
@@ -44,7 +43,7 @@ var (
 var (
 	errClock   = errors.New("its clock was far ahead of the other nodes' when the key was locked there")
 	errSilent  = errors.New("no answer yet")
-	errTimeout = errors.New("no answer in time")
+	errTimeout = &node.Error{Code: node.NoAnswer, Text: "no answer in time"}
 	errDeleted = fmt.Errorf("%w: the key was deleted by hand", ErrLost)
 )
 
@@ -78,19 +77,15 @@ func (f *failure) nodes(matches func(protocol.Reply) bool) (nodes quorum.Set) {
 	return nodes
 }
 
-// kind returns a text that two failures share if they differ only in nodes and numbers.
+// kind returns a text that two failures share if they differ only in nodes and details.
 func (f *failure) kind() string {
 	if errors.Is(f.cause, ErrHeld) {
 		return "held"
 	}
 	kinds := []string{f.cause.Error()}
 	for _, r := range f.replies {
-		switch {
-		case r.Err == nil:
-		case r.Err == errTimeout || errors.Is(r.Err, os.ErrDeadlineExceeded):
-			kinds = append(kinds, "no answer")
-		default:
-			kinds = append(kinds, strings.Join(strings.FieldsFunc(r.Err.Error(), unicode.IsDigit), ""))
+		if r.Err != nil {
+			kinds = append(kinds, string(node.CodeOf(r.Err)))
 		}
 	}
 	slices.Sort(kinds)

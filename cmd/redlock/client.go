@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
@@ -138,11 +139,11 @@ func (n notice) Handle(_ context.Context, r slog.Record) error {
 		return true
 	})
 	switch {
-	case r.Message == node.Outdated && n.allAmong(access.Split(values["nodes"])):
+	case r.Message == members.Outdated && n.allAmong(access.Split(values["nodes"])):
 		fmt.Fprintln(n.stderr, "redlock: the addresses of this client are incomplete: see redlock nodes")
-	case r.Message == node.Outdated:
+	case r.Message == members.Outdated:
 		fmt.Fprintln(n.stderr, r.Message+": see redlock nodes")
-	case r.Message == node.ShortMaxTTL:
+	case r.Message == members.ShortMaxTTL:
 		fmt.Fprintf(n.stderr, "%s, %s: set --max-ttl or REDLOCK_MAX_TTL\n", r.Message, values["nodes"])
 	}
 	return nil

@@ -7,11 +7,11 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/members"
 )
 
 type initFlags struct {
-	setup node.Setup
+	setup members.Setup
 	yes   bool
 }
 

@@ -9,7 +9,9 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/quorum"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -36,7 +38,7 @@ func (d *Deployment) Nodes(ctx context.Context) Listed {
 	m, all := d.group.Check(ctx)
 	l := Listed{Status: d.status(m, all), Number: m.Number, Complete: true, MaxTTL: ms(m.MaxTTL), Deployment: m.Settings().Deployment}
 	if m.List != nil && m.List.Next != nil {
-		l.Complete, l.Old, l.Next = false, (&node.List{Nodes: m.List.Nodes}).Addrs(), m.List.Addrs()
+		l.Complete, l.Old, l.Next = false, (&members.List{Nodes: m.List.Nodes}).Addrs(), m.List.Addrs()
 	}
 	return l
 }
@@ -51,9 +53,10 @@ type operator struct {
 	next node.Settings
 	step func(Step)
 
-	approved string // the plan that Approve was asked about
-	said     string // the text of the last wait
-	saidAt   time.Time
+	clocksAhead time.Duration // the median of how far the nodes' clocks are ahead of this machine's
+	approved    string        // the plan that Approve was asked about
+	said        string        // the text of the last wait
+	saidAt      time.Time
 }
 
 // Change replaces the nodes and the settings of the deployment while clients run (R10), and tells
@@ -75,7 +78,7 @@ func (d *Deployment) Change(ctx context.Context, to []string, next node.Settings
 		o.to = append(o.to, node.Addr(option))
 	}
 	// If the change cannot begin, it says why below. One that is under way is completed anyway.
-	if m, all := d.group.Check(ctx); m.List != nil && m.Confirmed(all) {
+	if m, all := o.check(ctx); m.List != nil && m.Confirmed(all) {
 		if err := o.plan(ctx, m); err != nil && (m.List.Next == nil || o.approved != "") {
 			return err
 		}
@@ -87,7 +90,7 @@ func (d *Deployment) Change(ctx context.Context, to []string, next node.Settings
 	defer l.Close()
 	// The lock is lost if this machine was paused, or too few nodes granted locks for a while.
 	for lost := false; ; lost = true {
-		lease, err := l.TryLock(ctx, node.ChangeKey)
+		lease, err := l.TryLock(ctx, members.ChangeKey)
 		if held := errors.Is(err, redlock.ErrHeld); held || err != nil && lost {
 			text := fmt.Sprintf("waits until a majority of the nodes grants locks: %v", err)
 			if who, _ := errors.AsType[interface {
@@ -97,7 +100,7 @@ func (d *Deployment) Change(ctx context.Context, to []string, next node.Settings
 				text = fmt.Sprintf("waits for another operator, whose lock is %v", who)
 			}
 			step(Step{Text: text})
-			lease, err = l.Lock(ctx, node.ChangeKey)
+			lease, err = l.Lock(ctx, members.ChangeKey)
 		}
 		if err == nil {
 			err = o.change(ctx, lease)
@@ -116,10 +119,10 @@ type waiting struct {
 }
 
 // wait says what the change waits for, again every 10 s, and pauses.
-func (d *operator) wait(ctx context.Context, w waiting) error {
-	if w.text != d.said || time.Since(d.saidAt) >= 10*time.Second {
-		d.step(Step{Text: w.text + w.detail, Left: w.left})
-		d.said, d.saidAt = w.text, time.Now()
+func (o *operator) wait(ctx context.Context, w waiting) error {
+	if w.text != o.said || time.Since(o.saidAt) >= 10*time.Second {
+		o.step(Step{Text: w.text + w.detail, Left: w.left})
+		o.said, o.saidAt = w.text, time.Now()
 	}
 	select {
 	case <-time.After(min(max(w.left, time.Second), 5*time.Second)):
@@ -130,51 +133,51 @@ func (d *operator) wait(ctx context.Context, w waiting) error {
 }
 
 // change is Change for as long as the operator's lock lasts.
-func (d *operator) change(ctx context.Context, lease *redlock.Lease) (err error) {
+func (o *operator) change(ctx context.Context, lease *redlock.Lease) (err error) {
 	defer func() {
 		if lost := lease.Unlock(ctx); err != nil && errors.Is(lost, redlock.ErrLost) {
 			err = lost
 		}
 	}()
 	ctx = lease.Context(ctx)
-	var nodes []node.Member // those that shall remain; nil until they are prepared
-	var old []node.Member   // those of the lists that were replaced
+	var nodes []members.Member // those that shall remain; nil until they are prepared
+	var old []members.Member   // those of the lists that were replaced
 	begun := false
 	for number := int64(lease.Fence()); ; number++ { // the next 127 are this lease's as well
-		m, all := d.group.Check(ctx)
-		var list *node.List // the next one
+		m, all := o.check(ctx)
+		var list *members.List // the next one
 		switch {
 		case ctx.Err() != nil:
 			return context.Cause(ctx)
 		case !m.Confirmed(all) && begun: // some may be back soon, while the lock lasts
-			_ = d.wait(ctx, d.missing(m, all))
+			_ = o.wait(ctx, o.missing(m, all))
 			continue
 		case !m.Confirmed(all):
-			missing := d.missing(m, all)
+			missing := o.missing(m, all)
 			return errors.New(missing.text + missing.detail)
 		case m.List == nil:
 			return errors.New("the nodes have no list yet, which they get when all of them answer: if one is gone for good, start an empty server at its address")
 		case m.List.Next == nil:
 			if nodes == nil {
-				if nodes, err = d.prepare(ctx, m); err != nil {
+				if nodes, err = o.prepare(ctx, m); err != nil {
 					return err
 				}
 			}
 			// A node that has missed the end of a ticket would keep the next holder from extending.
-			if refilled := d.Refill(ctx); refilled.Keys > 0 {
-				d.step(Step{Text: refilled.String()})
+			if refilled := o.Refill(ctx); refilled.Keys > 0 {
+				o.step(Step{Text: refilled.String()})
 			}
-			if list = m.List.Begin(number, nodes, m.Settings(), d.settingsAfter(m)); list == nil {
+			if list = m.List.Begin(number, nodes, m.Settings(), o.settingsAfter(m)); list == nil {
 				if old = without(old, nodes); len(old) > 0 {
-					d.step(Step{Text: fmt.Sprintf("stop the nodes that were removed: %v", &node.List{Nodes: old})})
+					o.step(Step{Text: fmt.Sprintf("stop the nodes that were removed: %v", &members.List{Nodes: old})})
 				}
 				return nil
 			}
-			if why := m.CheckAlone(ctx); why != nil {
-				d.step(Step{Text: why.Error()})
+			if why := checkAlone(ctx, m); why != nil {
+				o.step(Step{Text: why.Error()})
 			}
 		default:
-			if err := d.finish(ctx, m); err != nil {
+			if err := o.finish(ctx, m); err != nil {
 				return err
 			}
 			list = m.List.End()
@@ -183,15 +186,15 @@ func (d *operator) change(ctx context.Context, lease *redlock.Lease) (err error)
 		if err := lease.Err(); err != nil {
 			return err
 		}
-		d.group.Adopt(list)
+		o.group.Adopt(list)
 		begun = true
 	}
 }
 
 // settingsAfter returns the settings that the deployment has after the change.
-func (d *operator) settingsAfter(m *node.Members) node.Settings {
+func (o *operator) settingsAfter(m *members.Members) node.Settings {
 	present := m.Settings()
-	next := node.Settings{MaxTTL: cmp.Or(d.next.MaxTTL, present.MaxTTL), Deployment: cmp.Or(d.next.Deployment, present.Deployment)}
+	next := node.Settings{MaxTTL: cmp.Or(o.next.MaxTTL, present.MaxTTL), Deployment: cmp.Or(o.next.Deployment, present.Deployment)}
 	if next.Deployment == NoName {
 		next.Deployment = ""
 	}
@@ -199,7 +202,7 @@ func (d *operator) settingsAfter(m *node.Members) node.Settings {
 }
 
 // missing says which nodes a change lacks.
-func (d *Deployment) missing(m *node.Members, all []node.Health) waiting {
+func (d *Deployment) missing(m *members.Members, all []members.Health) waiting {
 	w := waiting{text: "too few nodes answer, or grant locks"}
 	for _, n := range d.status(m, all).Nodes {
 		if !n.Grants {
@@ -209,19 +212,19 @@ func (d *Deployment) missing(m *node.Members, all []node.Health) waiting {
 	return w
 }
 
-func has(nodes []node.Member, id string) bool {
-	return slices.ContainsFunc(nodes, func(m node.Member) bool { return m.ID == id })
+func has(nodes []members.Member, id string) bool {
+	return slices.ContainsFunc(nodes, func(m members.Member) bool { return m.ID == id })
 }
 
 // without returns nodes without the others.
-func without(nodes, others []node.Member) []node.Member {
-	return slices.DeleteFunc(slices.Clone(nodes), func(m node.Member) bool { return has(others, m.ID) })
+func without(nodes, others []members.Member) []members.Member {
+	return slices.DeleteFunc(slices.Clone(nodes), func(m members.Member) bool { return has(others, m.ID) })
 }
 
 // finish waits until the next nodes of the list can count alone.
-func (d *operator) finish(ctx context.Context, m *node.Members) error {
+func (o *operator) finish(ctx context.Context, m *members.Members) error {
 	both := fmt.Sprintf("both lists count until all leases are on the new nodes, %v: a lock needs a majority of each list", m.List)
-	if slices.EqualFunc(m.List.Nodes, m.List.Next, func(a, b node.Member) bool { return a.ID == b.ID }) {
+	if slices.EqualFunc(m.List.Nodes, m.List.Next, func(a, b members.Member) bool { return a.ID == b.ID }) {
 		both = "waits until every lease has the new settings"
 	}
 	var early *stock // the locks at the beginning; nil until enough nodes have shown them
@@ -231,17 +234,45 @@ func (d *operator) finish(ctx context.Context, m *node.Members) error {
 				early = &s
 			}
 		}
-		w := waiting{text: both, left: d.group.SpreadIn(ctx)}
+		w := waiting{text: both, left: o.spreadIn(ctx)}
 		if w.left == 0 {
-			w = d.carry(ctx, early)
+			w = o.carry(ctx, early)
 		}
 		if w.text == "" {
 			return context.Cause(ctx) // if it has ended, some keys may be missing
 		}
-		if err := d.wait(ctx, w); err != nil {
+		if err := o.wait(ctx, w); err != nil {
 			return err
 		}
 	}
+}
+
+// spreadIn returns how long it takes until every lease knows the present list: until a majority of
+// the old nodes has had it for a restart wait, by their own clocks. They must say so twice: then
+// there was a moment at which it was true for all of them.
+func (d *Deployment) spreadIn(ctx context.Context) (left time.Duration) {
+	known := ^quorum.Set(0)
+	for range 2 {
+		m, all := d.group.Check(ctx)
+		if !m.Changing() { // another operator has ended the change
+			return 0
+		}
+		waits := slices.Repeat([]time.Duration{m.RestartWait()}, len(m.Nodes))
+		now := quorum.Set(0)
+		for _, h := range all {
+			if i := h.Node.Index; h.Info.List.Same(m.List) {
+				waits[i] = max(0, waits[i]-time.UnixMicro(h.Info.Clock).Sub(h.Info.Ready))
+				if waits[i] == 0 {
+					now = now.With(i)
+				}
+			}
+		}
+		known &= now
+		if !m.Present().Won(known) {
+			return max(time.Second, quorum.Least(m.Present(), waits))
+		}
+	}
+	return 0
 }
 
 // carry copies what nobody extends to the next nodes, which have all leases by now. It returns why
@@ -250,8 +281,8 @@ func (d *operator) finish(ctx context.Context, m *node.Members) error {
 // Clients of revision b3b8feb do not follow the list. They get no new locks, but may go on extending
 // those that they had. Nothing tells their keys from other programs' that expire soon, except that:
 // so the change waits until none of the early ones is left.
-func (d *operator) carry(ctx context.Context, early *stock) waiting {
-	m := d.group.Members.Load()
+func (o *operator) carry(ctx context.Context, early *stock) waiting {
+	m := o.group.Members.Load()
 	if m.List.Next == nil { // another operator has ended the change
 		return waiting{}
 	}
@@ -272,9 +303,9 @@ func (d *operator) carry(ctx context.Context, early *stock) waiting {
 	case copied.Weak != "":
 		return waiting{text: "too few of the next nodes have a key that is held", detail: fmt.Sprintf(": %q", copied.Weak)}
 	}
-	m, all := d.group.Check(ctx)
-	if status := d.status(m, all); status.Granting < status.Need {
-		return d.missing(m, all) // without the old ones, nobody might get a lock
+	m, all := o.group.Check(ctx)
+	if status := o.status(m, all); status.Granting < status.Need {
+		return o.missing(m, all) // without the old ones, nobody might get a lock
 	}
 	return waiting{}
 }

@@ -13,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/alicebob/miniredis/v2/server"
 	"github.com/redis/go-redis/v9"
 	"github.com/redis/go-redis/v9/maintnotifications"
 
@@ -280,6 +281,36 @@ func TestLeaseOutlivesAChangeBack(t *testing.T) {
 			}
 			all['d'].Restart(true)
 			all['e'].Restart(true)
+		}
+	})
+}
+
+// The next list must not count alone while an old node that has lost its data may serve clients
+// with the old list: the operator looks twice.
+func TestSecondLook(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcdef")
+		_ = all.ready(t, "abc").Close()
+		before, _ := all['a'].Get("quorumlock:nodes")
+		d := all.operator(t, "abc", usual)
+		interrupted, cancel := context.WithTimeout(t.Context(), 9*time.Second) // both lists count by then
+		defer cancel()
+		_ = d.Change(interrupted, addrs("def"), usual, func(Step) {})
+		all['c'].SetFault(memory.Cut)
+		time.Sleep(7 * time.Second)
+		if left := d.spreadIn(t.Context()); left != 0 {
+			t.Fatalf("the change has %v left", left)
+		}
+		var looks atomic.Int32
+		all['a'].Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+			answered := all['a'].Answer(c, cmd, args...)
+			if cmd == "EVAL" && looks.Add(1) == 1 {
+				_ = all['a'].Set("quorumlock:nodes", before)
+			}
+			return answered
+		})
+		if left := d.spreadIn(t.Context()); left == 0 {
+			t.Error("the next list may count alone")
 		}
 	})
 }

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node"
 )
 
@@ -15,7 +16,7 @@ type Plan struct {
 }
 
 // newPlan returns the plan that replaces the present nodes by next. New ones may have no id yet.
-func newPlan(present, next []node.Member, before, after node.Settings) Plan {
+func newPlan(present, next []members.Member, before, after node.Settings) Plan {
 	p := Plan{Before: before, After: after}
 	for _, m := range next {
 		p.Left = append(p.Left, m.Addrs[0])

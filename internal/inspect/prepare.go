@@ -11,6 +11,7 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/quorum"
 )
@@ -20,10 +21,10 @@ import (
 
 // plan returns what the change does to the nodes that remain of the present list, and asks for
 // approval, unless it has that already. It changes nothing.
-func (o *operator) plan(ctx context.Context, m *node.Members) error {
+func (o *operator) plan(ctx context.Context, m *members.Members) error {
 	present := m.List.Remaining()
-	next, _, err := o.eachServer(present, func(addr string) (node.Member, time.Duration, error) {
-		member, err := o.group.Examine(ctx, addr)
+	next, _, err := o.eachServer(present, func(addr string) (members.Member, time.Duration, error) {
+		member, err := o.examineServer(ctx, addr)
 		return member, 0, err
 	})
 	if err != nil {
@@ -39,19 +40,19 @@ func (o *operator) plan(ctx context.Context, m *node.Members) error {
 
 // eachServer calls look for each of the next nodes, and returns them as members, and the longest
 // wait of any. A server that does not answer is accepted if it is a node already.
-func (o *operator) eachServer(present []node.Member, look func(addr string) (node.Member, time.Duration, error)) (next []node.Member, longest time.Duration, _ error) {
+func (o *operator) eachServer(present []members.Member, look func(addr string) (members.Member, time.Duration, error)) (next []members.Member, longest time.Duration, _ error) {
 	if len(o.to) == 0 {
 		return present, 0, nil
 	}
-	known := (&node.List{Nodes: present}).Addrs()
-	if at := slices.IndexFunc(o.to, node.IsLocal); at >= 0 && slices.ContainsFunc(slices.Concat(known, o.to), isRemote) {
+	known := (&members.List{Nodes: present}).Addrs()
+	if at := slices.IndexFunc(o.to, members.IsLocal); at >= 0 && slices.ContainsFunc(slices.Concat(known, o.to), isRemote) {
 		return nil, 0, fmt.Errorf("%s means another server on each machine: give the address that all clients can use", o.to[at])
 	}
 	var failed []error
 	for i, addr := range o.to {
 		m, wait, err := look(addr)
-		if why, _ := errors.AsType[*node.Error](err); why != nil && why.Check == "" { // no answer
-			if at := slices.IndexFunc(present, func(old node.Member) bool { return slices.Contains(old.Addrs, addr) }); at >= 0 {
+		if why, _ := errors.AsType[*node.Error](err); why != nil && why.Unavailable {
+			if at := slices.IndexFunc(present, func(old members.Member) bool { return slices.Contains(old.Addrs, addr) }); at >= 0 {
 				m, err = present[at], nil
 			}
 		}
@@ -67,14 +68,14 @@ func (o *operator) eachServer(present []node.Member, look func(addr string) (nod
 	if all := len(present) + len(without(next, present)); all > quorum.MaxNodes {
 		return nil, 0, fmt.Errorf("%d nodes now and %d then: at most %d together", len(present), len(next), quorum.MaxNodes)
 	}
-	slices.SortFunc(next, func(a, b node.Member) int { return strings.Compare(a.ID, b.ID) })
+	slices.SortFunc(next, func(a, b members.Member) int { return strings.Compare(a.ID, b.ID) })
 	return next, longest, errors.Join(failed...)
 }
 
-func isRemote(addr string) bool { return !node.IsLocal(addr) }
+func isRemote(addr string) bool { return !members.IsLocal(addr) }
 
 // prepare waits until all servers can be nodes, and returns them as members.
-func (o *operator) prepare(ctx context.Context, m *node.Members) ([]node.Member, error) {
+func (o *operator) prepare(ctx context.Context, m *members.Members) ([]members.Member, error) {
 	if err := o.plan(ctx, m); err != nil {
 		return nil, err
 	}
@@ -86,8 +87,8 @@ func (o *operator) prepare(ctx context.Context, m *node.Members) ([]node.Member,
 	held := s.keys(func(places) bool { return true })
 	emptied := make(map[string]bool) // by the ids of new nodes
 	for first := true; ; first = false {
-		next, longest, err := o.eachServer(m.List.Nodes, func(addr string) (node.Member, time.Duration, error) {
-			member, err := o.group.Examine(ctx, addr)
+		next, longest, err := o.eachServer(m.List.Nodes, func(addr string) (members.Member, time.Duration, error) {
+			member, err := o.examineServer(ctx, addr)
 			if err == nil && !emptied[member.ID] {
 				err = o.try(ctx, addr, held, !has(m.List.Nodes, member.ID))
 			}
@@ -148,13 +149,13 @@ func (o *operator) try(ctx context.Context, addr string, held []string, isNew bo
 
 // mayWrite returns an error that names one of the keys, if the Redis user may not write it.
 func mayWrite(ctx context.Context, client *redis.Client, keys []string) error {
-	_, err := node.ReadKeys(ctx, client, keys)
+	_, err := members.ReadKeys(ctx, client, keys)
 	if err == nil {
 		return nil
 	}
 	why := node.Explain(err, client.Options().ReadTimeout)
 	switch half := len(keys) / 2; {
-	case why.Check != "acl":
+	case why.Code != node.Forbidden:
 		return why
 	case half == 0:
 		return fmt.Errorf("clients lock %q now, and could not do so there: %w", keys[0], why)
@@ -165,11 +166,11 @@ func mayWrite(ctx context.Context, client *redis.Client, keys []string) error {
 
 // haveMajority returns an error if too many of the next nodes are present ones that are down. Then
 // nobody would get a lock as soon as the change begins.
-func (o *operator) haveMajority(ctx context.Context, next []node.Member) error {
+func (o *operator) haveMajority(ctx context.Context, next []members.Member) error {
 	m, all := o.group.Check(ctx)
 	var down []string
 	for _, h := range all {
-		if why, _ := errors.AsType[*node.Error](h.Err); why != nil && why.Check != "wait" && has(next, m.ID(h.Node.Index)) {
+		if why, _ := errors.AsType[*node.Error](h.Err); why != nil && why.Code != node.Waits && has(next, m.ID(h.Node.Index)) {
 			down = append(down, h.Addr+": "+why.Error())
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/quorum"
@@ -36,7 +37,7 @@ type places struct {
 }
 
 // takeStock looks for the locks on all nodes.
-func takeStock(ctx context.Context, m *node.Members) stock {
+func takeStock(ctx context.Context, m *members.Members) stock {
 	s := stock{locks: make(map[lock]places)}
 	var mu sync.Mutex // guards s
 	var all sync.WaitGroup

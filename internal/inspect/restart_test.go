@@ -14,6 +14,7 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/redlock"
@@ -48,7 +49,7 @@ func (all servers) durable(t *testing.T, names string) {
 	t.Helper()
 	d := all.operator(t, names, usual)
 	defer d.Close()
-	if s := d.Init(t.Context(), node.Setup{Durable: true}); slices.ContainsFunc(s.Nodes, func(n Node) bool { return n.Error != "" }) {
+	if s := d.Init(t.Context(), members.Setup{Durable: true}); slices.ContainsFunc(s.Nodes, func(n Node) bool { return n.Error != "" }) {
 		t.Fatalf("got %+v", s.Nodes)
 	}
 }

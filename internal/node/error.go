@@ -2,12 +2,13 @@ package node
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
 	"os"
 	"regexp"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -15,46 +16,117 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
+// Code says what kind of reason an [Error] is. Decisions compare codes, and never texts.
+type Code string
+
+// A node does not answer, or refuses a request.
+const (
+	Other            Code = ""
+	NoHost           Code = "no host"
+	NoConnection     Code = "no connection"
+	NoAnswer         Code = "no answer"
+	HungUp           Code = "hung up"
+	Proxy            Code = "proxy"
+	NoTLS            Code = "no tls"
+	UnknownAuthority Code = "unknown authority"
+	BadCertificate   Code = "bad certificate"
+	NeedsCertificate Code = "needs certificate"
+	NeedsPassword    Code = "needs password"
+	WrongPassword    Code = "wrong password"
+	Protected        Code = "protected"
+	TooManyClients   Code = "too many clients"
+	NoDatabase       Code = "no database"
+	Loading          Code = "loading"
+	CannotWrite      Code = "cannot write"
+	Overloaded       Code = "overloaded" // this process has more requests than the node answers
+)
+
+// A node answers, and grants no locks or is a danger. These are the names of redlock doctor's checks.
+const (
+	Forbidden     Code = "acl"
+	WrongServer   Code = "server" // its address leads to one that counts as another node, or to several
+	Replica       Code = "role"
+	Evicts        Code = "eviction"
+	LaterFormat   Code = "format"
+	OtherSettings Code = "settings"
+	OtherList     Code = "list"
+	Waits         Code = "wait"
+	WrongClock    Code = "clock"
+	NotDurable    Code = "persistence"
+	NoInfo        Code = "info"
+	HasReplicas   Code = "replicas"
+	Dropped       Code = "transactions"
+)
+
 var (
-	errClosed = &Error{text: "closed"}
-	errFull   = &Error{text: "too many releases are not confirmed by this node"}
-	errLate   = &Error{text: "the request has waited for too long in this process"}
+	// ErrMoved is why a vote does not count that was given for another list of nodes: the client asks
+	// again.
+	ErrMoved = &Error{Code: OtherList, Text: "the list of nodes has changed"}
+	// ErrWrongServer is why a node has no vote if its address leads to another one.
+	ErrWrongServer = &Error{Code: WrongServer, Text: "its address leads to another node (if it does not: DEL quorumlock:meta quorumlock:nodes there)"}
+
+	errClosed = &Error{Text: "closed"}
+	errFull   = &Error{Code: Overloaded, Text: "too many releases are not confirmed by this node"}
+	errLate   = &Error{Code: Overloaded, Text: "the request has waited for too long in this process"}
 )
 
 // Error is why a node gave no usable reply. It wraps the error of a context only if that is the
 // caller's own: a slow node must not look to errors.Is as if the caller's context had ended.
 type Error struct {
-	text  string
-	cause error
-	// Permanent: another try fails as well until the server, the credentials or the key change.
-	Permanent   bool
-	unavailable bool // the node serves no request at the moment
-	// Check names the entry of redlock doctor that explains the error, such as "role"; empty when the
-	// text says it all.
-	Check string
+	Code        Code
+	Text        string
+	Cause       error // if it is useful to errors.Is and errors.As
+	Permanent   bool  // another try fails as well until the server, the credentials or the key change
+	Unavailable bool  // the node serves no request at the moment
 }
 
-func (e *Error) Error() string { return e.text }
+func (e *Error) Error() string { return e.Text }
 
-// Unwrap returns the cause, if it is useful to errors.Is and errors.As.
-func (e *Error) Unwrap() error { return e.cause }
+// Unwrap returns the cause.
+func (e *Error) Unwrap() error { return e.Cause }
 
-// wrongServer reports whether the error is about which server is behind a node's address: one that
-// counts as another node, or several.
-func (e *Error) wrongServer() bool { return e.Check == "server" }
+// CodeOf returns the code of the [Error] in err; Other if there is none.
+func CodeOf(err error) Code {
+	if e, _ := errors.AsType[*Error](err); e != nil {
+		return e.Code
+	}
+	return Other
+}
 
 // ACL are the rules that a Redis user needs, beside a pattern for the keys that it locks.
 const ACL = "~quorumlock:* &quorumlock:* +@scripting +@pubsub +@string +@hash +@sortedset +@keyspace +@connection +time -@dangerous +info"
 
-// First words of the errors of Redis (src/server.c, createSharedObjects).
-var (
-	// Another try fails as well.
-	permanent = []string{"NOPERM", "WRONGTYPE", "MOVED", "ASK", "CROSSSLOT", "ERR unknown command"}
-	// No client is served at the moment.
-	unavailableCodes = []string{"LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN"}
-	// This client is not served until a setting changes.
-	refusedClient = []string{"NOAUTH", "WRONGPASS", "ERR DB index", "ERR invalid password", "ERR AUTH"}
-)
+// serverErrors has what the errors of Redis mean (src/server.c, createSharedObjects). The Text of
+// each is the advice that is added.
+var serverErrors = []struct {
+	begins string
+	Error
+}{
+	{"NOAUTH", Error{Code: NeedsPassword, Permanent: true, Unavailable: true, Text: "give a password: redis://user:password@host:port"}},
+	{"WRONGPASS", Error{Code: WrongPassword, Permanent: true, Unavailable: true, Text: "check the user and the password, also for quotes and spaces around them"}},
+	{"ERR invalid password", Error{Code: WrongPassword, Permanent: true, Unavailable: true}},
+	{"ERR AUTH", Error{Code: WrongPassword, Permanent: true, Unavailable: true}},
+	{"ERR DB index", Error{Code: NoDatabase, Permanent: true, Unavailable: true}},
+	{"ERR max number of clients", Error{Code: TooManyClients, Unavailable: true}},
+	{"DENIED", Error{Code: Protected, Unavailable: true}},
+	{"LOADING", Error{Code: Loading, Unavailable: true}},
+	{"BUSY", Error{Unavailable: true}},
+	{"MASTERDOWN", Error{Unavailable: true}},
+	{"CLUSTERDOWN", Error{Unavailable: true}},
+	{"MISCONF", Error{Code: CannotWrite}},
+	{"OOM", Error{Code: CannotWrite}},
+	{"NOPERM", forbidden},
+	{"ERR ACL failure in script", forbidden},
+	{"ERR The user executing the script can't", forbidden},
+	{"The user executing the script can't", forbidden},
+	{"CROSSSLOT", Error{Permanent: true, Text: "the server is in cluster mode: a node must be an independent master"}},
+	{"MOVED", Error{Permanent: true}},
+	{"ASK", Error{Permanent: true}},
+	{"WRONGTYPE", Error{Permanent: true}},
+	{"ERR unknown command", Error{Permanent: true}},
+}
+
+var forbidden = Error{Code: Forbidden, Permanent: true, Text: "the Redis user needs " + ACL + " and a pattern for your keys"}
 
 // scriptPosition is what Redis puts before the error of a script's command (version 6.2), or behind
 // it. Valkey 9.1 leaves out the script's hash.
@@ -73,19 +145,38 @@ func Explain(err error, timeout time.Duration) *Error {
 	case errors.As(err, &server):
 		return serverError(server)
 	case errors.As(err, &dns) && dns.IsNotFound:
-		return &Error{text: fmt.Sprintf("no host %q: check the address", dns.Name), cause: err, unavailable: true}
+		return &Error{Code: NoHost, Text: fmt.Sprintf("no host %q: check the address", dns.Name), Cause: err, Unavailable: true}
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, redis.ErrPoolTimeout), errors.As(err, &timer) && timer.Timeout():
-		return &Error{text: fmt.Sprintf("no answer within %v", timeout), cause: os.ErrDeadlineExceeded, unavailable: true}
+		return &Error{Code: NoAnswer, Text: fmt.Sprintf("no answer within %v", timeout), Cause: os.ErrDeadlineExceeded, Unavailable: true}
 	case errors.Is(err, context.Canceled), errors.Is(err, redis.ErrClosed):
-		return &Error{text: "client closed", cause: net.ErrClosed, unavailable: true}
+		return &Error{Text: "client closed", Cause: net.ErrClosed, Unavailable: true}
 	case hungUp(err):
-		return &Error{text: "connection closed by the node", cause: err, unavailable: true}
+		return &Error{Code: HungUp, Text: "connection closed by the node", Cause: err, Unavailable: true}
 	case errors.As(err, &network):
 		// The caller puts the address in front.
-		return &Error{text: network.Err.Error(), cause: err, unavailable: true}
+		return &Error{Code: networkCode(err), Text: network.Err.Error(), Cause: err, Unavailable: true}
 	default:
-		return &Error{text: err.Error(), cause: err, unavailable: true}
+		return &Error{Code: networkCode(err), Text: err.Error(), Cause: err, Unavailable: true}
 	}
+}
+
+// networkCode returns the code of an error of TCP or TLS.
+func networkCode(err error) Code {
+	var authority x509.UnknownAuthorityError
+	var certificate *tls.CertificateVerificationError
+	var header tls.RecordHeaderError
+	var network *net.OpError
+	switch {
+	case errors.As(err, &authority):
+		return UnknownAuthority
+	case errors.As(err, &certificate):
+		return BadCertificate
+	case errors.As(err, &header):
+		return NoTLS
+	case errors.As(err, &network) && network.Op == "remote error": // package tls has got an alert
+		return NeedsCertificate
+	}
+	return NoConnection
 }
 
 // replied is the text of a server's error, as a [redis.Error].
@@ -96,7 +187,8 @@ func (r replied) Error() string { return string(r) }
 // RedisError implements [redis.Error].
 func (replied) RedisError() {}
 
-func isServerError(err error) bool {
+// IsServerError reports whether err is what a server has replied.
+func IsServerError(err error) bool {
 	_, ok := errors.AsType[redis.Error](err)
 	return ok
 }
@@ -108,44 +200,40 @@ func serverError(err redis.Error) *Error {
 	text, _, _ = strings.Cut(text, ", with args beginning with")
 	text, _, _ = strings.Cut(text, ". In this mode ")            // long advice about protected mode
 	text, _, _ = strings.Cut(text, ". Commands that may modify") // and failed snapshots
-	forbidden := strings.HasPrefix(text, "NOPERM") || strings.Contains(text, "executing the script can't") || strings.Contains(text, "ACL failure in script")
-	refused := hasPrefix(text, refusedClient)
-	e := &Error{text: text, cause: err, Permanent: forbidden || refused || hasPrefix(text, permanent), unavailable: refused || hasPrefix(text, unavailableCodes)}
-	switch {
-	case strings.HasPrefix(text, "WRONGPASS"):
-		e.text += " (check the user and the password, also for quotes and spaces around them)"
-	case strings.HasPrefix(text, "NOAUTH"):
-		e.text += " (give a password: redis://user:password@host:port)"
-	case strings.HasPrefix(text, "CROSSSLOT"):
-		e.text += " (the server is in cluster mode: a node must be an independent master)"
-	case forbidden:
-		e.text += " (the Redis user needs " + ACL + " and a pattern for your keys)"
-		e.Check = "acl"
+	e := Error{}
+	for _, known := range serverErrors {
+		if strings.HasPrefix(text, known.begins) {
+			e = known.Error
+			break
+		}
 	}
-	return e
+	if e.Text != "" {
+		text += " (" + e.Text + ")"
+	}
+	e.Text, e.Cause = text, err
+	return &e
 }
+
+// ServerError explains an error that a script has got from its server, and replied as a text.
+func ServerError(text string) *Error { return serverError(replied(text)) }
 
 // about returns the error of a request for keys. If the Redis user may not use one of them, it names
 // the patterns that the user needs.
 func (e *Error) about(keys []any) *Error {
-	said, _, _ := strings.Cut(e.text, " (the Redis user needs")
+	said, _, _ := strings.Cut(e.Text, " (the Redis user needs")
 	var patterns []string
 	for _, key := range keys {
 		if key := key.(string); !strings.HasPrefix(key, Prefix) {
 			patterns = append(patterns, strconv.Quote("~"+globEscaper.Replace(key)))
 		}
 	}
-	if e.Check != "acl" || !strings.Contains(said, " key") || patterns == nil {
+	if e.Code != Forbidden || !strings.Contains(said, " key") || patterns == nil {
 		return e
 	}
 	named := *e
-	named.text = fmt.Sprintf("%s (the Redis user needs a pattern such as %s, beside ~%s*)", said, strings.Join(patterns, " and "), Prefix)
+	named.Text = fmt.Sprintf("%s (the Redis user needs a pattern such as %s, beside ~%s*)", said, strings.Join(patterns, " and "), Prefix)
 	return &named
 }
 
 // globEscaper makes a pattern of a key. A rule of an ACL cannot have a blank.
 var globEscaper = strings.NewReplacer(`\`, `\\`, "*", `\*`, "?", `\?`, "[", `\[`, " ", "?")
-
-func hasPrefix(text string, prefixes []string) bool {
-	return slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(text, p) })
-}

@@ -14,10 +14,10 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/alicebob/miniredis/v2/server"
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/protocol"
@@ -25,164 +25,32 @@ import (
 
 const owner = "6d6cc6ac-5e37-4a35-9b9d-b4a4a0e0d4ac"
 
-// open returns a client's nodes for some servers.
-func open(t *testing.T, servers []*memory.Node, s node.Settings) *node.Group {
-	var to []*redis.Options
-	for _, server := range servers {
-		to = append(to, &redis.Options{Addr: server.Name, Dialer: server.Connect})
-	}
-	return openTo(t, s, to...)
-}
-
-func openTo(t *testing.T, s node.Settings, to ...*redis.Options) *node.Group {
-	g := node.Open(to, node.Config{Timeout: time.Second, Settings: s, Logger: slog.New(slog.DiscardHandler)})
+// open returns a client whose only node is server.
+func open(t *testing.T, server *memory.Node) *members.Group {
+	g := members.Open([]*redis.Options{{Addr: server.Name, Dialer: server.Connect}}, members.Config{
+		Timeout:  time.Second,
+		Settings: node.Settings{MaxTTL: 30 * time.Second, Nodes: 1},
+		Logger:   slog.New(slog.DiscardHandler),
+	})
 	t.Cleanup(func() { g.Close(context.Background()) })
 	return g
 }
 
-// initialize returns the errors of Init.
-func initialize(t *testing.T, g *node.Group, setup node.Setup) []error {
-	_, errs := g.Init(t.Context(), setup)
-	return errs
-}
-
-// Init lets nodes grant locks at once only if none of them can have forgotten a lock that is held.
-func TestInit(t *testing.T) {
-	const (
-		forgets = "grants locks in 36s, not at once"
-		fine    = ""
-	)
-	settings := func(maxTTL time.Duration, nodes int) node.Settings {
-		return node.Settings{MaxTTL: maxTTL, Nodes: nodes}
+// usedServer returns a server that grants locks, and has a fence counter for "key".
+func usedServer(t *testing.T) *memory.Node {
+	t.Helper()
+	server := memory.New("a:6379")
+	t.Cleanup(server.Close)
+	g := open(t, server)
+	m, errs := g.Init(t.Context(), members.Setup{})
+	if errs[0] != nil {
+		t.Fatal(errs[0])
 	}
-	three := settings(30*time.Second, 3)
-	// used makes nodes of a deployment that has granted locks.
-	used := func(t *testing.T, s node.Settings, servers ...*memory.Node) {
-		t.Helper()
-		for _, err := range initialize(t, open(t, servers, s), node.Setup{}) {
-			if err != nil {
-				t.Fatal(err)
-			}
-		}
-		for _, server := range servers {
-			server.HSet("quorumlock:fences", "1", "1")
-		}
-	}
-	for name, c := range map[string]struct {
-		prepare func(t *testing.T, servers []*memory.Node)
-		s       node.Settings
-		setup   node.Setup
-		want    [4]string // by server; of the last one, if the settings are for four
-	}{
-		"new":                       {nil, three, node.Setup{}, [4]string{}},
-		"a name that begins with -": {nil, node.Settings{MaxTTL: 30 * time.Second, Nodes: 3, Deployment: "-a"}, node.Setup{}, [4]string{}},
-		"used":                      {func(t *testing.T, s []*memory.Node) { used(t, three, s[:3]...) }, three, node.Setup{}, [4]string{}},
-		"a client has begun the wait": {func(t *testing.T, s []*memory.Node) {
-			if _, err := node.ReadInfo(t.Context(), open(t, s[:1], three).Members.Load().Nodes[0].Client(), three, node.Update{Settings: true}); err != nil {
-				t.Fatal(err)
-			}
-		}, three, node.Setup{}, [4]string{}},
-		"one is down": {func(_ *testing.T, s []*memory.Node) { s[1].SetFault(memory.Cut) }, three, node.Setup{}, [4]string{fine, "refused"}},
-		"one has forgotten": {func(t *testing.T, s []*memory.Node) { used(t, three, s[:3]...); s[2].Restart(true) }, three, node.Setup{},
-			[4]string{fine, fine, forgets}},
-		"one has a lock": {func(_ *testing.T, s []*memory.Node) { s[0].Set("k", owner); s[0].SetTTL("k", time.Second) }, three, node.Setup{},
-			[4]string{forgets, forgets, forgets}},
-		"one has a lock of redsync": {func(_ *testing.T, s []*memory.Node) {
-			s[0].Set("k", "uNIBu/aTRfSFNOpvLBBx9Q==")
-			s[0].SetTTL("k", time.Second)
-		}, three,
-			node.Setup{}, [4]string{forgets, forgets, forgets}},
-		"a shorter MaxTTL": {func(t *testing.T, s []*memory.Node) { used(t, three, s[:3]...) }, settings(time.Second, 3), node.Setup{},
-			[4]string{"set up for MaxTTL 30s, and this client has 1s", "MaxTTL", "MaxTTL"}},
-		"not durable": {nil, three, node.Setup{Durable: true}, [4]string{"set appendfsync always", "appendfsync", "appendfsync"}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				servers := make([]*memory.Node, 4)
-				for i := range servers {
-					servers[i] = memory.New(string(rune('a'+i)) + ":6379")
-					t.Cleanup(servers[i].Close)
-					servers[i].Server().SetPreHook(func(p *server.Peer, cmd string, args ...string) bool {
-						if cmd == "CONFIG" {
-							p.WriteStrings([]string{"appendonly", "yes", "appendfsync", "everysec", "no-appendfsync-on-rewrite", "no"})
-							return true
-						}
-						return servers[i].Answer(p, cmd, args...)
-					})
-				}
-				if c.prepare != nil {
-					c.prepare(t, servers)
-				}
-				nodes := open(t, servers[:c.s.Nodes], c.s)
-				errs := initialize(t, nodes, c.setup)
-				for i, err := range errs {
-					got := ""
-					if err != nil {
-						got = err.Error()
-					}
-					if !strings.Contains(got, c.want[i]) || c.want[i] == "" && got != "" {
-						t.Errorf("node %d: got %q want %q", i+1, got, c.want[i])
-					}
-				}
-				if c.want != [4]string{} {
-					return
-				}
-				_, all := nodes.Check(t.Context())
-				for i, h := range all {
-					if h.Err != nil {
-						t.Errorf("node %d after Init: %v", i+1, h.Err)
-					}
-				}
-			})
-		})
-	}
-}
-
-// A durable node grants locks at once after a restart, unless a client has seen it without its
-// append-only file, before the restart or after it.
-func TestDurable(t *testing.T) {
-	off := map[string]string{"aof_enabled": "0"}
-	for name, c := range map[string]struct {
-		before, after map[string]string
-		grants        bool
-	}{
-		"on":                 {grants: true},
-		"off until then":     {before: off},
-		"off since then":     {after: off},
-		"a promoted replica": {after: map[string]string{"master_replid2": "1111"}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				n := memory.New("a:6379")
-				t.Cleanup(n.Close)
-				n.Server().SetPreHook(func(p *server.Peer, cmd string, args ...string) bool {
-					if cmd == "CONFIG" {
-						p.WriteStrings([]string{"appendonly", "yes", "appendfsync", "always", "no-appendfsync-on-rewrite", "no"})
-						return true
-					}
-					return n.Answer(p, cmd, args...)
-				})
-				nodes, durable := open(t, []*memory.Node{n}, single), node.Setup{Durable: true}
-				n.SetInfo(map[string]string{"aof_rewrite_in_progress": "1"}) // it was switched on just now
-				if err := initialize(t, nodes, durable)[0]; err == nil {
-					t.Error("got a durable node whose append-only file is not complete")
-				}
-				n.SetInfo(nil)
-				if err := initialize(t, nodes, durable)[0]; err != nil {
-					t.Fatal(err)
-				}
-				n.SetInfo(c.before)
-				if err := check(t, n).Err; err != nil {
-					t.Errorf("got %v before the restart", err)
-				}
-				n.Restart(false)
-				n.SetInfo(c.after)
-				if err := check(t, n).Err; (err == nil) != c.grants {
-					t.Errorf("got %v after the restart, want locks: %t", err, c.grants)
-				}
-			})
-		})
-	}
+	first := node.NewOwner("first", "key")
+	ask(t, m.Nodes[0], first.Grant(time.Second, 1, node.GrantOptions{}))
+	ask(t, m.Nodes[0], first.Release(time.Second, node.ReleaseOptions{}))
+	g.Close(t.Context())
+	return server
 }
 
 // answers gets the replies of one node.
@@ -202,8 +70,8 @@ func ask(t *testing.T, n *node.Node, r *node.Request) protocol.Reply {
 // A node serves grants and extends for its own list of nodes only, and releases for any (R10).
 func TestRequestsForAnotherList(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server, _ := oneNode(t, nil)
-		n, owner := open(t, []*memory.Node{server}, single).Members.Load().Nodes[0], node.NewOwner("owner", "key")
+		server := usedServer(t)
+		n, owner := open(t, server).Members.Load().Nodes[0], node.NewOwner("owner", "key")
 		ask(t, n, owner.Grant(10*time.Second, 1, node.GrantOptions{}))
 		for _, c := range []struct {
 			request func() *node.Request
@@ -226,10 +94,10 @@ func TestRequestsForAnotherList(t *testing.T) {
 // (R5). An old snapshot has brought it back.
 func TestCounterOfASnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server, _ := oneNode(t, nil)
+		server := usedServer(t)
 		time.Sleep(time.Hour)
 		server.Restart(false)
-		n := open(t, []*memory.Node{server}, single).Members.Load().Nodes[0]
+		n := open(t, server).Members.Load().Nodes[0]
 		ask(t, n, node.Read("key")) // begins the wait
 		time.Sleep(time.Minute)
 		reply := ask(t, n, node.NewOwner("owner", "key").Grant(time.Second, 1, node.GrantOptions{}))
@@ -243,8 +111,8 @@ func TestCounterOfASnapshot(t *testing.T) {
 // nodes can do with less: its counters would be ahead for as long (R5).
 func TestFarAheadWriteBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server, _ := oneNode(t, nil)
-		n, owner := open(t, []*memory.Node{server}, single).Members.Load().Nodes[0], node.NewOwner("owner", "key")
+		server := usedServer(t)
+		n, owner := open(t, server).Members.Load().Nodes[0], node.NewOwner("owner", "key")
 		fence := ask(t, n, owner.Grant(10*time.Second, 1, node.GrantOptions{})).Fence
 		for _, c := range []struct {
 			ahead    time.Duration
@@ -266,8 +134,8 @@ func TestFarAheadWriteBack(t *testing.T) {
 // grants wait for one.
 func TestHoldersBeforeNewcomers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server, _ := oneNode(t, nil)
-		n := open(t, []*memory.Node{server}, single).Members.Load().Nodes[0]
+		server := usedServer(t)
+		n := open(t, server).Members.Load().Nodes[0]
 		ask(t, n, node.NewOwner("owner", "key").Grant(10*time.Second, 1, node.GrantOptions{}))
 		server.Slow(10*time.Millisecond, 0)
 		grants := make(answers, 2000)
@@ -354,11 +222,8 @@ func TestLateRead(t *testing.T) {
 // A process leaves a key's queue after the grants that it has sent before, which put it there.
 func TestLeaveAfterGrants(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server := memory.New("a:6379")
-		t.Cleanup(server.Close)
-		g := open(t, []*memory.Node{server}, node.Settings{MaxTTL: 30 * time.Second, Nodes: 1})
-		initialize(t, g, node.Setup{})
-		m := g.Members.Load()
+		server := usedServer(t)
+		m, _ := open(t, server).Check(t.Context())
 		_ = server.Set("k", owner)
 		server.SetTTL("k", time.Minute)
 		server.Slow(10*time.Millisecond, 0)

@@ -10,8 +10,9 @@ import (
 )
 
 var errProxy = &Error{
-	text:      "a proxy that hangs up at HELLO, as twemproxy does, cannot be a node: give the addresses of the Redis servers behind it",
-	Permanent: true, unavailable: true,
+	Code:      Proxy,
+	Text:      "a proxy that hangs up at HELLO, as twemproxy does, cannot be a node: give the addresses of the Redis servers behind it",
+	Permanent: true, Unavailable: true,
 }
 
 // hangsUpAtHello reports whether the other side answers PING, and then closes the same connection

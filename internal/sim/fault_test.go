@@ -296,7 +296,7 @@ func (w *world) pauseMachine(processes []*process, lost time.Duration) {
 			lock = p.locker.Lock
 		}
 		lease, err := lock(context.Background(), fmt.Sprint(key, p.id))
-		if took := time.Since(began); err != nil || took > 3*time.Second {
+		if took := time.Since(began); err != nil || took > patient {
 			w.broken("process %d, whose machine may have been paused for %v, got %v after %v", p.id, lost, err, took)
 		}
 		return lease

@@ -1,36 +1,41 @@
-package node
+// Package members decides which servers are the nodes of a deployment, and whether each of them may
+// vote (R6, R10). A [Group] collects what the nodes say about themselves, follows the newest
+// [List], and publishes one [node.Standing] for each node.
+package members
 
 import (
 	"cmp"
+	"sync"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
 // Members are the nodes of a deployment, as a client knows them at one time. They do not change.
 type Members struct {
-	List   *List       // nil until a node has told it
-	Rule   quorum.Rule // whose votes a round needs
-	Voters []*Node     // the members
-	Nodes  []*Node     // by [Node.Index]; also some that are no members
+	List   *List        // nil until a node has told it
+	Rule   quorum.Rule  // whose votes a round needs
+	Voters []*node.Node // the members
+	Nodes  []*node.Node // by [node.Node.Index]; also some that are no members
 
 	Number int64         // of the list; 0 if that is not known
 	MaxTTL time.Duration // the longest TTL that the nodes allow
 
+	seats  []*seat       // by index
 	ids    []string      // by index: the ids of the members; empty for other nodes, and without a list
 	halves [2]quorum.Set // the nodes in List.Nodes and List.Next
-	stored Settings      // what nodes with this list store
+	stored node.Settings // what nodes with this list store
 }
 
-// maxTTL returns the longest TTL of any client.
-func (g *Group) maxTTL() time.Duration { return g.Members.Load().stored.MaxTTL }
-
 // ID returns the id that the list has for a node; "" if it has none.
-func (m *Members) ID(node int) string {
-	if node >= len(m.ids) {
+func (m *Members) ID(index int) string {
+	if index >= len(m.ids) {
 		return ""
 	}
-	return m.ids[node]
+	return m.ids[index]
 }
 
 // Present returns the rule of the nodes that counted before a change that is under way.
@@ -44,7 +49,7 @@ func (m *Members) remaining() quorum.Rule {
 }
 
 // RestartWait returns for how long a node grants no locks after it may have forgotten some.
-func (m *Members) RestartWait() time.Duration { return RestartWait(m.stored.MaxTTL) }
+func (m *Members) RestartWait() time.Duration { return node.RestartWait(m.stored.MaxTTL) }
 
 // Need returns how many nodes a lock needs, to be compared with the number of those in granting.
 // While two lists count, there may be enough nodes in sum, and still no majority of one list. Then
@@ -57,7 +62,7 @@ func (m *Members) Need(granting quorum.Set) int {
 }
 
 // Settings returns those of the deployment. While two lists count, they are those of the next one.
-func (m *Members) Settings() Settings {
+func (m *Members) Settings() node.Settings {
 	switch {
 	case m.List == nil || len(m.List.Settings) == 0:
 		return m.stored
@@ -72,3 +77,30 @@ func (m *Members) Changing() bool { return m.halves[1] != 0 }
 
 // Joining returns the nodes that are only in the next list, while two count.
 func (m *Members) Joining() quorum.Set { return m.halves[1] &^ m.halves[0] }
+
+// Stored returns the settings that nodes with this list store.
+func (m *Members) Stored() node.Settings { return m.stored }
+
+// Leave returns [node.Leave] for these nodes.
+func (m *Members) Leave(key, process string) *node.Request {
+	return node.Leave(key, process, m.stored.MaxTTL)
+}
+
+// each calls do for all members at once.
+func (m *Members) each(do func(i int, client *redis.Client) error) []error {
+	errs := make([]error, len(m.Nodes))
+	var wg sync.WaitGroup
+	for _, n := range m.Voters {
+		wg.Go(func() {
+			err := error(node.ErrWrongServer)
+			if !n.Standing().IsWrongServer() { // the other node is asked at its own address
+				err = do(n.Index, n.Client())
+			}
+			if err != nil {
+				errs[n.Index] = node.Explain(err, n.Timeout())
+			}
+		})
+	}
+	wg.Wait()
+	return errs
+}

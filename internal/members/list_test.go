@@ -1,4 +1,4 @@
-package node_test
+package members_test
 
 import (
 	"bytes"
@@ -17,6 +17,7 @@ import (
 	"github.com/redis/go-redis/v9"
 	"github.com/redis/go-redis/v9/maintnotifications"
 
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/redlock"
@@ -394,9 +395,10 @@ func TestLoadBalancer(t *testing.T) {
 			}
 			return all['a'].Connect(ctx, network, addr)
 		}
-		n := openTo(t, single, &redis.Options{Addr: "a:6379", Dialer: restarting}).Members.Load().Nodes[0]
-		info, err := node.ReadInfo(t.Context(), n.Client(), single, node.Update{})
-		if why := n.SeveralServers(t.Context(), n.Client(), info); err != nil || why != nil {
+		g := openTo(t, single, &redis.Options{Addr: "a:6379", Dialer: restarting})
+		client := g.Members.Load().Nodes[0].Client()
+		info, err := members.ReadInfo(t.Context(), client, single, node.Update{})
+		if why := g.SeveralServers(t.Context(), client.Options(), client, info); err != nil || why != nil {
 			t.Errorf("got %v, %v from a server that restarts", err, why)
 		}
 	})

@@ -1,17 +1,21 @@
-package node
+package members
 
 import (
 	"cmp"
 	"context"
+	_ "embed" // for the script
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
-	"sync"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
 
 	"github.com/redis/go-redis/v9"
 )
+
+//go:embed lua/settings.lua
+var settingsScript string
 
 // Setup says what [Group.Init] does beside marking new nodes as new.
 type Setup struct {
@@ -49,13 +53,13 @@ func (g *Group) init(ctx context.Context, setup Setup) (m *Members, errs []error
 	}
 	infos := make([]Info, len(m.Nodes))
 	for _, h := range all {
-		why, _ := errors.AsType[*Error](h.Err)
-		if infos[h.Node.Index] = h.Info; h.Err != nil && (why == nil || why.Check != "wait") {
+		why, _ := errors.AsType[*node.Error](h.Err)
+		if infos[h.Node.Index] = h.Info; h.Err != nil && (why == nil || why.Code != node.Waits) {
 			errs[h.Node.Index] = h.Err
 		} else if setup.Durable && h.Info.Dropped {
 			errs[h.Node.Index] = errDropped
 		} else if setup.Durable {
-			errs[h.Node.Index] = persistsNow(ctx, h.Node.client)
+			errs[h.Node.Index] = persistsNow(ctx, h.Node.Client())
 		}
 	}
 	if slices.ContainsFunc(errs, isError) {
@@ -77,13 +81,13 @@ func (g *Group) init(ctx context.Context, setup Setup) (m *Members, errs []error
 	if !slices.ContainsFunc(infos, func(i Info) bool { return i.RestartWait() > 0 }) {
 		return m, errs
 	}
-	why := m.forgotten(ctx, g.maxTTL())
+	why := m.forgotten(ctx, g.Members.Load().stored.MaxTTL)
 	return m, m.each(func(i int, client *redis.Client) error {
 		switch wait := infos[i].RestartWait(); {
 		case wait == 0:
 			return nil
 		case why != "":
-			return &Error{Check: "wait", text: fmt.Sprintf("grants locks in %v, not at once: %s", max(time.Second, wait.Round(time.Second)), why)}
+			return &node.Error{Code: node.Waits, Text: fmt.Sprintf("grants locks in %v, not at once: %s", max(time.Second, wait.Round(time.Second)), why)}
 		}
 		done, err := infos[i].write(ctx, client, g.Members.Load().stored, infos[i].Durable, 0)
 		if err == nil && !done {
@@ -95,29 +99,10 @@ func (g *Group) init(ctx context.Context, setup Setup) (m *Members, errs []error
 
 func isError(err error) bool { return err != nil }
 
-// each calls do for all members at once.
-func (m *Members) each(do func(i int, client *redis.Client) error) []error {
-	errs := make([]error, len(m.Nodes))
-	var wg sync.WaitGroup
-	for _, n := range m.Voters {
-		wg.Go(func() {
-			err := error(errWrongServer)
-			if !n.isWrongServer() { // the other node is asked at its own address
-				err = do(n.Index, n.client)
-			}
-			if err != nil {
-				errs[n.Index] = Explain(err, n.cfg.Timeout)
-			}
-		})
-	}
-	wg.Wait()
-	return errs
-}
-
 // setUp gives a node the settings, if it has none, and the durable mark.
-func (i Info) setUp(ctx context.Context, client *redis.Client, s Settings, setup Setup) (_ Info, err error) {
+func (i Info) setUp(ctx context.Context, client *redis.Client, s node.Settings, setup Setup) (_ Info, err error) {
 	if i.Meta == "" {
-		if i, err = ReadInfo(ctx, client, s, Update{Settings: true}); err != nil {
+		if i, err = ReadInfo(ctx, client, s, node.Update{Settings: true}); err != nil {
 			return i, err
 		}
 	}
@@ -127,42 +112,42 @@ func (i Info) setUp(ctx context.Context, client *redis.Client, s Settings, setup
 			err = errChanged
 		}
 		if err == nil {
-			i, err = ReadInfo(ctx, client, s, Update{})
+			i, err = ReadInfo(ctx, client, s, node.Update{})
 		}
 	}
 	return i, err
 }
 
-var errChanged = &Error{text: "a client has changed its settings at the same moment: try again"}
+var errChanged = &node.Error{Text: "a client has changed its settings at the same moment: try again"}
 
 // write gives the node settings, so that it grants locks after wait. It reports false if the meta
 // key is no longer the one in i.
-func (i Info) write(ctx context.Context, client *redis.Client, s Settings, durable bool, wait time.Duration) (bool, error) {
+func (i Info) write(ctx context.Context, client *redis.Client, s node.Settings, durable bool, wait time.Duration) (bool, error) {
 	ms, flag := s.MaxTTL.Milliseconds(), 0
 	if durable {
 		flag = 1
 	}
 	meta := fmt.Sprintf("%d %d %d %s %d %s %s", ms, ms, s.Nodes, cmp.Or(s.Deployment, "-"), flag, i.Run, i.History)
-	return client.Eval(ctx, settingsScript, []string{Prefix + "meta"}, i.Meta, wait.Microseconds(), meta).Bool()
+	return client.Eval(ctx, settingsScript, []string{node.Prefix + "meta"}, i.Meta, wait.Microseconds(), meta).Bool()
 }
 
 // forgotten returns why a node may have forgotten a lock that is held; empty when that is
 // impossible.
 func (m *Members) forgotten(ctx context.Context, maxTTL time.Duration) string {
 	for _, n := range m.Voters {
-		used, err := n.client.Exists(ctx, Prefix+"fences").Result()
+		used, err := n.Client().Exists(ctx, node.Prefix+"fences").Result()
 		if used > 0 {
-			return n.addr + " has granted locks before"
+			return n.Addr() + " has granted locks before"
 		}
 		lock := ""
 		if err == nil {
-			lock, err = findLock(ctx, n.client, maxTTL)
+			lock, err = findLock(ctx, n.Client(), maxTTL)
 		}
 		if err != nil {
-			return n.addr + ": " + Explain(err, n.cfg.Timeout).Error()
+			return n.Addr() + ": " + node.Explain(err, n.Timeout()).Error()
 		}
 		if lock != "" {
-			return n.addr + " has " + lock
+			return n.Addr() + " has " + lock
 		}
 	}
 	return ""
@@ -176,7 +161,7 @@ func findLock(ctx context.Context, client *redis.Client, maxTTL time.Duration) (
 		if err != nil {
 			return "", err
 		}
-		keys = slices.DeleteFunc(keys, func(key string) bool { return !IsLock(key) })
+		keys = slices.DeleteFunc(keys, func(key string) bool { return !node.IsLock(key) })
 		pipe := client.Pipeline()
 		for _, key := range keys {
 			pipe.PTTL(ctx, key)
@@ -190,7 +175,7 @@ func findLock(ctx context.Context, client *redis.Client, maxTTL time.Duration) (
 			if replies[i].Err() != nil {
 				return fmt.Sprintf("the key %q, which this Redis user may not read", key), nil
 			}
-			if left := replies[i].(*redis.DurationCmd).Val(); left > 0 && left <= RestartWait(maxTTL) {
+			if left := replies[i].(*redis.DurationCmd).Val(); left > 0 && left <= node.RestartWait(maxTTL) {
 				return fmt.Sprintf("a lock on %q for another %v", key, left.Round(time.Second)), nil
 			}
 		}
@@ -198,33 +183,4 @@ func findLock(ctx context.Context, client *redis.Client, maxTTL time.Duration) (
 			return "", nil
 		}
 	}
-}
-
-// persistsNow returns why a restart of the server at this moment may lose locks, or nil.
-func persistsNow(ctx context.Context, client *redis.Client) error {
-	if err := CheckPersistence(ctx, client); err != nil {
-		return err
-	}
-	text, err := client.Info(ctx, "persistence").Result()
-	if strings.Contains(text, "aof_rewrite_in_progress:1") || strings.Contains(text, "aof_rewrite_scheduled:1") {
-		err = &Error{Check: "persistence", text: "is writing a new append-only file, and loads an old one if it restarts before that is complete: try again"}
-	}
-	return err
-}
-
-// CheckPersistence returns why a restart of the server may lose locks, or nil.
-func CheckPersistence(ctx context.Context, client *redis.Client) error {
-	found, err := client.ConfigGet(ctx, "*append*").Result()
-	if redis.HasErrorPrefix(err, "NOPERM") {
-		return &Error{Check: "persistence", text: "its persistence cannot be checked: the Redis user needs +config|get"}
-	}
-	if err != nil {
-		return &Error{Check: "persistence", text: "its persistence cannot be checked: " + Explain(err, client.Options().ReadTimeout).Error()}
-	}
-	for _, want := range [][2]string{{"appendonly", "yes"}, {"appendfsync", "always"}, {"no-appendfsync-on-rewrite", "no"}} {
-		if got := found[want[0]]; got != want[1] {
-			return &Error{Check: "persistence", text: fmt.Sprintf("a restart may lose locks: set %s %s in redis.conf (it is %s)", want[0], want[1], got)}
-		}
-	}
-	return nil
 }

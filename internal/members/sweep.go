@@ -1,4 +1,4 @@
-package node
+package members
 
 import (
 	"context"
@@ -24,7 +24,7 @@ func (c *copier) sweep(ctx context.Context, keys []string) {
 		return
 	}
 	select {
-	case <-time.After(2 * c.Voters[0].cfg.Timeout):
+	case <-time.After(2 * c.Voters[0].Timeout()):
 	case <-ctx.Done():
 		return
 	}

@@ -1,4 +1,4 @@
-package node
+package members
 
 import (
 	"fmt"
@@ -6,7 +6,9 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node"
 )
 
 // unsaved says which nodes have run without their append-only file (R6).
@@ -53,30 +55,30 @@ func (u unsaved) learn(i Info) unsaved {
 	for id, until := range i.unsaved {
 		u = u.with(id, until)
 	}
-	if i.noFile && i.id != "" && i.Meta != "" {
+	if i.NoFile && i.ID != "" && i.Meta != "" {
 		until := i.Ready
 		if i.RestartWait() > 0 { // init may end the wait, and then its mark must not be void
-			until = i.waitBegan()
+			until = i.WaitBegan()
 		}
-		u = u.with(i.id, until.UnixMicro())
+		u = u.with(i.ID, until.UnixMicro())
 	}
 	return u
 }
 
 // voids reports whether the durable mark in a node's info is void.
 func (u unsaved) voids(i Info) bool {
-	return i.Durable && i.Ready.UnixMicro() <= u[i.id]
+	return i.Durable && i.Ready.UnixMicro() <= u[i.ID]
 }
 
 // errUnsaved is why a node has no vote until its void mark is taken away, and its wait has begun.
-var errUnsaved = &Error{Check: "wait", text: "restarted with an old append-only file: grants locks after a restart wait"}
+var errUnsaved = &node.Error{Code: node.Waits, Text: "restarted with an old append-only file: grants locks after a restart wait"}
 
 // hearOthers waits until all other nodes have lately answered or failed. It is for a durable node
 // that has just started: only the others know whether its mark is void. Half the timeout is left
 // for the node's own requests.
-func (g *Group) hearOthers(n *Node) {
-	since := n.clock.exchangeBegan.Add(-infoInterval)
-	var asked []*Node
+func (g *Group) hearOthers() {
+	since := clock.Now().Add(-node.InfoInterval)
+	var asked []*node.Node
 	g.await(g.cfg.Timeout/2, func() (all bool) {
 		all = true
 		for _, other := range g.Members.Load().Voters {
@@ -86,35 +88,33 @@ func (g *Group) hearOthers(n *Node) {
 			all = false
 			if !slices.Contains(asked, other) {
 				asked = append(asked, other)
-				other.askInfo()
+				other.AskInfo()
 			}
 		}
 		return all
 	})
 }
 
-// await waits until done reports true, for at most timeout. It calls done with mu locked, whenever
-// a node has answered or failed.
-func (g *Group) await(timeout time.Duration, done func() bool) {
-	var late <-chan time.Time
-	for {
-		g.mu.Lock()
-		over := done()
-		if !over && g.news == nil {
-			g.news = make(chan struct{})
+// spreadUnsaved adds to the verdicts that nodes store which of them have run without their
+// append-only file, and that a node with a void mark has no vote. Callers hold mu.
+func (g *Group) spreadUnsaved(m *Members, verdicts []verdict) {
+	if g.cfg.Plain {
+		return
+	}
+	if m.List != nil {
+		maps.DeleteFunc(g.unsaved, func(id string, _ int64) bool { return !m.List.has(id) })
+	}
+	for _, n := range m.Voters {
+		info, v := g.views[n.Index].info, &verdicts[n.Index]
+		if v.refusal != nil || info.Meta == "" || info.CannotVote() != nil || info.List.number() > m.Number {
+			continue
 		}
-		news := g.news
-		g.mu.Unlock()
-		if over {
-			return
+		void := g.unsaved.voids(info)
+		if void {
+			v.refusal = errUnsaved
 		}
-		if late == nil {
-			late = time.After(timeout)
-		}
-		select {
-		case <-news:
-		case <-late:
-			return
+		if void || !maps.Equal(info.unsaved, g.unsaved) {
+			v.update.Unsaved = g.unsaved.String()
 		}
 	}
 }

@@ -1,4 +1,4 @@
-package node
+package members
 
 import (
 	"encoding/json"
@@ -7,11 +7,11 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/node"
+
 	"github.com/quorumlock/quorumlock/clock"
-	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/quorum"
 	"github.com/redis/go-redis/v9"
 )
@@ -30,7 +30,7 @@ func TestJudge(t *testing.T) {
 			lists[name].Nodes = append(lists[name].Nodes, Member{ID: id, Addrs: []string{id}})
 		}
 	}
-	s := Settings{MaxTTL: time.Second, Nodes: 3}
+	s := node.Settings{MaxTTL: time.Second, Nodes: 3}
 	// A node is its name, and the list that it has; 0 without one, - without any data, ? without an
 	// answer, and ! behind it if the answer is old. The result is who may vote, and who gets the
 	// list.
@@ -53,19 +53,19 @@ func TestJudge(t *testing.T) {
 	} {
 		views, m := []view(nil), &Members{}
 		for _, n := range strings.Fields(nodes) {
-			v := view{addr: n[:1], single: true, old: len(n) > 2, info: Info{Clock: 1, Run: n[:1], Meta: "set", Settings: s, id: n[:1], list: lists[n[1]]}}
+			v := view{addr: n[:1], single: true, old: len(n) > 2, info: Info{Info: node.Info{Clock: 1, Run: n[:1], Meta: "set", Settings: s, ID: n[:1]}, List: lists[n[1]]}}
 			switch n[1] {
 			case '-':
-				v.info = Info{Clock: 1, Run: n[:1]}
+				v.info = Info{Info: node.Info{Clock: 1, Run: n[:1]}}
 			case '?':
 				v.info = Info{}
 			}
-			if l := v.info.list; l.number() > m.List.number() {
+			if l := v.info.List; l.number() > m.List.number() {
 				m.List = l
 			}
-			if v.info.list != nil {
-				text, _ := json.Marshal(v.info.list)
-				v.info.nodes = v.addr + " " + string(text)
+			if v.info.List != nil {
+				text, _ := json.Marshal(v.info.List)
+				v.info.Nodes = v.addr + " " + string(text)
 			}
 			views = append(views, v)
 		}
@@ -85,7 +85,7 @@ func TestJudge(t *testing.T) {
 				votes += views[i].addr
 			}
 			if strings.Contains(v.update.Nodes, "{") {
-				_, list := parseNodes(v.update.Nodes)
+				list := parseList(v.update.Nodes)
 				if list == nil || !slices.ContainsFunc(list.Nodes, func(m Member) bool { return m.ID == views[i].addr }) {
 					t.Errorf("%s: %s gets %q", nodes, views[i].addr, v.update.Nodes)
 				}
@@ -106,12 +106,12 @@ func TestManyOtherNames(t *testing.T) {
 		list.Nodes = append(list.Nodes, Member{ID: fmt.Sprint(i), Addrs: []string{fmt.Sprint("/other/", i)}})
 	}
 	g := Open(options, Config{Timeout: time.Second, Logger: slog.New(slog.DiscardHandler)})
-	first := g.Members.Load().Nodes[0]
+	first := g.Members.Load().seats[0]
 	for _, id := range []string{"0", "none", "1"} { // the last answer comes when the node has left
-		g.setInfo(first, Info{Clock: 1, Run: id, id: id, list: list}, clock.Now())
+		g.setInfo(first, Info{Info: node.Info{Clock: 1, Run: id, ID: id}, List: list}, clock.Now())
 	}
-	if m := g.Members.Load(); len(m.Voters) != quorum.MaxNodes || m.Voters[0].addr != "/other/0" || m.Voters[1].addr != "/other/1" {
-		t.Errorf("got %d members, at %s, %s and so on", len(m.Voters), m.Voters[0].addr, m.Voters[1].addr)
+	if m := g.Members.Load(); len(m.Voters) != quorum.MaxNodes || m.Voters[0].Addr() != "/other/0" || m.Voters[1].Addr() != "/other/1" {
+		t.Errorf("got %d members, at %s, %s and so on", len(m.Voters), m.Voters[0].Addr(), m.Voters[1].Addr())
 	}
 	_, _ = g.Close(t.Context())
 }
@@ -121,12 +121,12 @@ func TestManyOtherNames(t *testing.T) {
 func TestLocalAddresses(t *testing.T) {
 	list := &List{Number: 1, Nodes: []Member{{ID: "a"}}}
 	for _, step := range [][2]string{{SentinelAddr, SentinelAddr}, {"[::1]:6379", SentinelAddr + " [::1]:6379"}, {"a:6379", "a:6379"}, {SentinelAddr, "a:6379"}, {"127.0.0.1:6379", "a:6379"}} {
-		_, list = parseNodes("a " + list.encode([]view{{addr: step[0], given: true, single: true, info: Info{id: "a", Clock: 1, list: list}}}))
+		list = parseList("a " + list.encode([]view{{addr: step[0], given: true, single: true, info: Info{Info: node.Info{ID: "a", Clock: 1}, List: list}}}))
 		if got := strings.Join(list.Nodes[0].Addrs, " "); got != step[1] {
 			t.Errorf("by %s: got %q, want %q", step[0], got, step[1])
 		}
 	}
-	if _, list = parseNodes(`a {"nodes":[{"id":"a","addrs":["\u001b[2J"]}]}`); list != nil {
+	if list = parseList(`a {"nodes":[{"id":"a","addrs":["\u001b[2J"]}]}`); list != nil {
 		t.Errorf("got the list %q, which controls a terminal", list)
 	}
 }
@@ -143,67 +143,15 @@ func TestNamesForTheList(t *testing.T) {
 		list := &List{Number: 1, Nodes: []Member{{"a", []string{"a:6379"}}, {"b", []string{"b:6379"}}}}
 		var views []view
 		for i, id := range strings.Fields(ids) {
-			v := view{addr: string("ab"[i]) + ".example:6379", given: true, single: true, info: Info{id: id, Clock: 1}}
+			v := view{addr: string("ab"[i]) + ".example:6379", given: true, single: true, info: Info{Info: node.Info{ID: id, Clock: 1}}}
 			if id == "?" {
 				v.info = Info{}
 			}
 			views = append(views, v)
 		}
-		_, list = parseNodes("a " + list.encode(views))
+		list = parseList("a " + list.encode(views))
 		if got := strings.Join(slices.Concat(list.Nodes[0].Addrs, list.Nodes[1].Addrs), " "); got != want {
 			t.Errorf("names that lead to %s: got %s, want %s", ids, got, want)
-		}
-	}
-}
-
-// The fences that a client proposes are ahead of a node's clock by less than the node waits after a
-// loss of data, also after an exchange that took long because the client was paused.
-func TestProposalsAreNotFarAhead(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const maxTTL = 10 * time.Second
-		n := Node{clock: nodeClock{maxTTL: func() time.Duration { return maxTTL }, paused: func(*reading) bool { return true }}}
-		m, c := Members{Rule: quorum.Majority(1), Nodes: []*Node{&n}, stored: Settings{MaxTTL: maxTTL}}, &n.clock
-		for _, pause := range []time.Duration{time.Millisecond, time.Minute} {
-			c.exchangeBegan = clock.Now()
-			shown := time.Now().UnixMicro()
-			time.Sleep(pause)
-			c.observe(shown)
-			fence, _ := m.Proposal(clock.Now())
-			ahead := time.Until(time.Unix(0, int64(fence)*int64(protocol.FenceTick)))
-			if ahead > RestartWait(maxTTL)-maxTTL {
-				t.Errorf("after an exchange of %v: got a proposal that is %v ahead", pause, ahead)
-			}
-		}
-	})
-}
-
-// serverReply is an error that a server replied.
-type serverReply string
-
-func (s serverReply) Error() string { return string(s) }
-func (s serverReply) RedisError()   {}
-
-// What a server says about a script's command is understood in the words of every version.
-func TestExplainScriptErrors(t *testing.T) {
-	const hash = "bd6f3018b28bbdb36260f19d3c44afed740db987"
-	const before, behind = "ERR Error running script (call to f_" + hash + "): @user_script:1: ", " script: " + hash + ", on @user_script:1."
-	const advice = " (the Redis user needs " + ACL + " and a pattern for your keys)"
-	for _, c := range []struct {
-		version, reply, want string
-		permanent            bool
-	}{
-		{"Redis 6.2", before + "@user_script: 1: The user executing the script can't run this command", "The user executing the script can't run this command" + advice, true},
-		{"Redis 7.0", "ERR The user executing the script can't run this command" + behind, "ERR The user executing the script can't run this command" + advice, true},
-		{"Redis 7.2", "ERR ACL failure in script: No permissions to access a channel" + behind, "ERR ACL failure in script: No permissions to access a channel" + advice, true},
-		{"Redis 6.2", before + "WRONGTYPE Operation against a key", "WRONGTYPE Operation against a key", true},
-		{"Redis 7.0", "WRONGTYPE Operation against a key" + behind, "WRONGTYPE Operation against a key", true},
-		{"Valkey 9.1", "OOM command not allowed script: on @user_script:12.", "OOM command not allowed", false},
-		{"Redis 6.2", before + "@user_script: 1: -OOM command not allowed", "OOM command not allowed", false},
-		{"Redis 7.0", "OOM command not allowed" + behind, "OOM command not allowed", false},
-	} {
-		got := Explain(serverReply(c.reply), time.Second)
-		if got.Error() != c.want || got.Permanent != c.permanent {
-			t.Errorf("%s: got %q, permanent %v, want %q, %v", c.version, got, got.Permanent, c.want, c.permanent)
 		}
 	}
 }

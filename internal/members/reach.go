@@ -1,4 +1,4 @@
-package node
+package members
 
 import (
 	"context"
@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/redis/go-redis/v9"
 )
 
@@ -29,66 +30,60 @@ func withAddr(o *redis.Options, addr string) *redis.Options {
 	return &other
 }
 
-// dialerFor returns a Dialer for n. It connects to the first of the node's addresses that answers.
-func (g *Group) dialerFor(n *Node, o *redis.Options) func(ctx context.Context, network, addr string) (net.Conn, error) {
+// dialer returns a Dialer for the node. It connects to the first of the node's addresses that answers.
+func (s *seat) dialer(o *redis.Options) func(ctx context.Context, network, addr string) (net.Conn, error) {
 	return func(ctx context.Context, network, own string) (net.Conn, error) {
 		var failed error
-		for tried, addr := range g.addrs(n) {
+		for tried, addr := range s.addrs() {
 			if tried > 0 && ctx.Err() != nil { // there is no time for all: the next try begins with this one
-				n.moves.Add(int64(tried))
+				s.moves.Add(int64(tried))
 				return nil, failed
 			}
 			to := *o
 			to.Network, to.Addr = network, own
-			if addr != n.addr {
+			if addr != s.addr {
 				to = *withAddr(o, addr)
 			}
-			opened, err := dialer(&to, g.cfg.Timeout)(ctx, to.Network, to.Addr)
+			opened, err := node.Dialer(&to, s.group.cfg.Timeout)(ctx, to.Network, to.Addr)
 			if err == nil {
 				return opened, nil
 			}
-			if failed == nil || addr == n.addr {
+			if failed == nil || addr == s.addr {
 				failed = err
 			}
 		}
-		n.moves.Store(0) // so that the next try begins with its own address
+		s.moves.Store(0) // so that the next try begins with its own address
 		return nil, failed
 	}
 }
 
 // addrs returns the addresses of a node, in the order in which they are tried. A node may have
 // several names, of which some do not lead there from this machine.
-func (g *Group) addrs(n *Node) []string {
+func (s *seat) addrs() []string {
+	g := s.group
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	var others []string
 	for _, v := range g.views {
-		for _, member := range v.info.list.all() {
-			if member.ID == g.views[n.Index].memberID {
+		for _, member := range v.info.List.all() {
+			if member.ID == g.views[s.index].memberID {
 				others = append(others, member.Addrs...)
 			}
 		}
 	}
 	slices.Sort(others)
-	others = slices.DeleteFunc(slices.Compact(others), func(addr string) bool { return addr == n.addr || IsLocal(addr) })
-	all := slices.Insert(others, 0, n.addr)
-	first := int(n.moves.Load()) % len(all)
+	others = slices.DeleteFunc(slices.Compact(others), func(addr string) bool { return addr == s.addr || IsLocal(addr) })
+	all := slices.Insert(others, 0, s.addr)
+	first := int(s.moves.Load()) % len(all)
 	return slices.Concat(all[first:], all[:first])
 }
 
-// isWrongServer reports whether the last connection to n led to a server that counts as another
-// node.
-func (n *Node) isWrongServer() bool {
-	why := n.verdict.Load().refusal
-	return why != nil && why.wrongServer()
-}
-
-// nextAddress closes the connections of clients to n. Their next ones go to the next address of n,
-// if it has several.
-func (n *Node) nextAddress(ctx context.Context, clients ...*redis.Client) {
-	n.moves.Add(1)
-	for _, client := range clients {
-		_ = client.Do(ctx, "QUIT")
-		_ = client.Ping(ctx) // notices that the connection is closed
-	}
+// NextAddress makes the next connections go to another address of the node, if it has several. It
+// reports false behind a load balancer, where each would lead to one more server. It implements
+// [node.Seat].
+func (s *seat) NextAddress() bool {
+	s.group.mu.Lock()
+	defer s.group.mu.Unlock()
+	s.moves.Add(1)
+	return s.group.views[s.index].several == nil
 }

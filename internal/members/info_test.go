@@ -1,4 +1,4 @@
-package node_test
+package members_test
 
 import (
 	"context"
@@ -9,7 +9,6 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -19,6 +18,7 @@ import (
 	"github.com/redis/go-redis/v9"
 	"github.com/redis/go-redis/v9/maintnotifications"
 
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/quorum"
@@ -62,7 +62,7 @@ func wantLock(t *testing.T, l *redlock.Locker, refusal string) {
 }
 
 // check returns what a new client finds.
-func check(t *testing.T, n *memory.Node) node.Health {
+func check(t *testing.T, n *memory.Node) members.Health {
 	t.Helper()
 	_, all := open(t, []*memory.Node{n}, single).Check(t.Context())
 	return all[0]
@@ -229,12 +229,12 @@ func TestLongTTL(t *testing.T) {
 var three = node.Settings{MaxTTL: 30 * time.Second, Nodes: 3}
 
 // begin returns the operator of a change from the nodes abc to def, in which both lists count.
-func begin(t *testing.T, all map[rune]*memory.Node) *node.Group {
+func begin(t *testing.T, all map[rune]*memory.Node) *members.Group {
 	t.Helper()
 	_ = locker(t, all, "abc", "").Init(t.Context()) // fails if one of them is down
 	g := openTo(t, three, options(all, "abc", "")...)
 	m, _ := g.Check(t.Context())
-	var next []node.Member
+	var next []members.Member
 	for _, addr := range []string{"d:6379", "e:6379", "f:6379"} {
 		member, _, err := g.Prepare(t.Context(), addr)
 		if err != nil {
@@ -252,7 +252,7 @@ func begin(t *testing.T, all map[rune]*memory.Node) *node.Group {
 }
 
 // end takes the steps of the change that are left, as its operator does, without the waits.
-func end(t *testing.T, g *node.Group) *node.List {
+func end(t *testing.T, g *members.Group) *members.List {
 	for {
 		time.Sleep(time.Second)
 		m, all := g.Check(t.Context())
@@ -288,30 +288,6 @@ func TestOldNodesAreStopped(t *testing.T) {
 		end(t, operator)
 		time.Sleep(2 * time.Second)
 		wantLock(t, l, "")
-	})
-}
-
-// The next list must not count alone while an old node that has lost its data may serve clients
-// with the old list: the operator looks twice.
-func TestSecondLook(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		all := servers(t, "abcdef")
-		_ = locker(t, all, "abc", "").Init(t.Context())
-		before, _ := all['a'].Get("quorumlock:nodes")
-		operator := begin(t, all)
-		all['c'].SetFault(memory.Cut)
-		time.Sleep(37 * time.Second)
-		var looks atomic.Int32
-		all['a'].Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
-			answered := all['a'].Answer(c, cmd, args...)
-			if cmd == "EVAL" && looks.Add(1) == 1 {
-				_ = all['a'].Set("quorumlock:nodes", before)
-			}
-			return answered
-		})
-		if left := operator.SpreadIn(t.Context()); left == 0 {
-			t.Error("the next list may count alone")
-		}
 	})
 }
 
@@ -388,7 +364,7 @@ func TestCarryLimit(t *testing.T) {
 // their data wait for the longer one.
 func TestMaxTTLOfBothLists(t *testing.T) {
 	shorter := node.Settings{MaxTTL: time.Second}
-	both := (&node.List{Number: 1}).Begin(2, []node.Member{{ID: "a"}}, three, shorter)
+	both := (&members.List{Number: 1}).Begin(2, []members.Member{{ID: "a"}}, three, shorter)
 	if got := both.MaxTTL(); got != shorter.MaxTTL || both.Settings[0].MaxTTL != three.MaxTTL {
 		t.Errorf("clients use %v, and nodes %v", got, both.Settings[0].MaxTTL)
 	}
@@ -396,7 +372,7 @@ func TestMaxTTLOfBothLists(t *testing.T) {
 
 // While two lists count, enough nodes may grant locks, and one list still lacks its majority.
 func TestNeedOfBothLists(t *testing.T) {
-	m := node.Members{Rule: quorum.Majorities(0b0111, 0b1011)}
+	m := members.Members{Rule: quorum.Majorities(0b0111, 0b1011)}
 	if got := m.Need(0b0101); got != 3 {
 		t.Errorf("got %d, want more than the two nodes that grant locks", got)
 	}

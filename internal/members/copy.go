@@ -1,13 +1,16 @@
-package node
+package members
 
 import (
 	"cmp"
 	"context"
+	_ "embed" // for the script
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
 
 	"github.com/redis/go-redis/v9"
 
@@ -23,9 +26,12 @@ import (
 const copyKeys = 128
 
 // limitPrefix begins the names of keys that have the limit of a semaphore.
-const limitPrefix = Prefix + "slots:"
+const limitPrefix = node.Prefix + "slots:"
 
-var copyScript = redis.NewScript(load("copy"))
+//go:embed lua/copy.lua
+var copySource string
+
+var copyScript = redis.NewScript(copySource)
 
 // Stored is what one node has under a key.
 type Stored struct {
@@ -58,7 +64,7 @@ func runCopy(ctx context.Context, client redis.Scripter, keys []string, args []a
 		return nil, err
 	}
 	if len(reply) != 2*len(keys) {
-		return nil, unexpected(reply)
+		return nil, fmt.Errorf("unexpected reply to a script: %d values", len(reply))
 	}
 	all := make([]Stored, len(keys))
 	for i, key := range keys {
@@ -86,18 +92,18 @@ type Copied struct {
 func (m *Members) Copy(ctx context.Context, keys []string, lastChance bool) Copied {
 	c := &copier{Members: m, clients: make([]*redis.Client, len(m.Nodes)), lastChance: lastChance}
 	for _, n := range m.Voters {
-		c.clients[n.Index] = Connect(ctx, n.client.Options(), n.cfg.Timeout)
+		c.clients[n.Index] = node.Connect(ctx, n.Client().Options(), n.Timeout())
 		defer c.clients[n.Index].Close()
 	}
 	c.sweep(ctx, keys)
 	beside := make(map[string]bool) // what belongs to these locks
 	for part := range slices.Chunk(keys, copyKeys) {
 		for _, s := range c.copyAll(ctx, part) {
-			if strings.HasPrefix(s.Key, slotPrefix) {
+			if strings.HasPrefix(s.Key, node.SlotPrefix) {
 				beside[limitPrefix+s.Key[:strings.LastIndexByte(s.Key, '/')+1]] = true
 			}
 			if process := s.Value.Process(); process != "" {
-				beside[Prefix+"name:"+process] = true
+				beside[node.Prefix+"name:"+process] = true
 			}
 		}
 	}
@@ -230,7 +236,7 @@ type found struct {
 func (c *copier) lockOf(stored onNodes) (best found) {
 	count := func(nodes quorum.Set) int { return (nodes & c.Present().Members()).Len() }
 	for _, s := range stored {
-		beside := strings.HasPrefix(s.Key, Prefix) && !strings.HasPrefix(s.Key, slotPrefix)
+		beside := strings.HasPrefix(s.Key, node.Prefix) && !strings.HasPrefix(s.Key, node.SlotPrefix)
 		if s.Left <= 0 || !s.Value.Ours() && !beside {
 			continue
 		}
@@ -279,7 +285,7 @@ func (c *copier) store(ctx context.Context, byNode [][]Stored) {
 // or have failed before. It notes which nodes fail.
 func (c *copier) eachWithAVote(do func(i int, client *redis.Client) error) {
 	errs := c.each(func(i int, _ *redis.Client) error {
-		if why := c.Nodes[i].verdict.Load().refusal; why != nil {
+		if why := c.Nodes[i].Standing().Excluded; why != nil {
 			return why
 		}
 		if c.Unknown.Has(i) { // it would cost a timeout for each part of the keys
@@ -290,7 +296,7 @@ func (c *copier) eachWithAVote(do func(i int, client *redis.Client) error) {
 	for _, n := range c.Voters {
 		if why := errs[n.Index]; why != nil {
 			c.Unknown = c.Unknown.With(n.Index)
-			c.Err = fmt.Errorf("%s: %w", n.addr, why)
+			c.Err = fmt.Errorf("%s: %w", n.Addr(), why)
 		}
 	}
 }

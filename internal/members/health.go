@@ -1,4 +1,4 @@
-package node
+package members
 
 import (
 	"cmp"
@@ -11,6 +11,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/node"
+
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/clock"
@@ -18,10 +20,10 @@ import (
 
 // Health is the result of a check of one node.
 type Health struct {
-	Node     *Node
+	Node     *node.Node
 	Addr     string // without credentials
 	Err      error  // why it grants no locks now; nil: it does
-	Warnings []*Error
+	Warnings []*node.Error
 	RTT      time.Duration // of one exchange; 0: there was none
 	Info     Info
 	Ahead    time.Duration // how far the node's clock is ahead of this machine's
@@ -41,27 +43,27 @@ func (h *Health) Warning() string {
 // tells it. On new nodes, the first Check changes nothing, and the second begins their restart
 // wait.
 func (g *Group) Check(ctx context.Context) (m *Members, all []Health) {
-	found := make(map[*Node]Health)
+	found := make(map[*node.Node]Health)
 	for range 5 { // nodes may have to store something, and tell of others
 		m = g.Members.Load()
-		var next []*Node
+		var next []*node.Node
 		for _, n := range m.Voters {
 			h, known := found[n]
-			why, _ := errors.AsType[*Error](h.Err)
-			if !known || n.verdict.Load().update != (Update{}) && (why == nil || !why.Permanent) {
+			why, _ := errors.AsType[*node.Error](h.Err)
+			if !known || n.Standing().Update != (node.Update{}) && (why == nil || !why.Permanent) {
 				next = append(next, n)
 			}
 		}
 		answers, began := make([]Health, len(next)), clock.Now()
 		var wg sync.WaitGroup
 		for at, n := range next {
-			wg.Go(func() { answers[at] = n.check(ctx) })
+			wg.Go(func() { answers[at] = m.seats[n.Index].check(ctx) })
 		}
 		wg.Wait()
 		for at, n := range next {
 			found[n] = answers[at]
 			if answers[at].Info.Clock > 0 {
-				g.setInfo(n, answers[at].Info, began)
+				g.setInfo(m.seats[n.Index], answers[at].Info, began)
 			} else {
 				g.failed(n.Index)
 			}
@@ -73,12 +75,12 @@ func (g *Group) Check(ctx context.Context) (m *Members, all []Health) {
 	}
 	for _, n := range m.Voters {
 		// A refusal that ends when other nodes answer does not count: this node would grant locks.
-		h, why := found[n], n.verdict.Load().refusal
-		if why != nil && (why.Permanent || n.isWrongServer() || h.Info.Meta == "" || h.Info.isForming()) {
+		h, standing := found[n], n.Standing()
+		if why := standing.Excluded; why != nil && (why.Permanent || standing.IsWrongServer() || h.Info.Meta == "" || h.Info.isForming()) {
 			h.Err = cmp.Or[error](h.Err, why)
 		}
-		if n.isWrongServer() {
-			h.Info.list, h.RTT = nil, 0 // that server votes under its own address
+		if standing.IsWrongServer() {
+			h.Info.List, h.RTT = nil, 0 // that server votes under its own address
 		}
 		all = append(all, h)
 	}
@@ -87,70 +89,73 @@ func (g *Group) Check(ctx context.Context) (m *Members, all []Health) {
 }
 
 // check asks one node.
-func (n *Node) check(ctx context.Context) Health {
-	h := Health{Node: n, Addr: n.addr, Info: Info{Run: "-", Role: "-", Version: "-"}}
-	look := n.checkAddress
+func (s *seat) check(ctx context.Context) Health {
+	g, n := s.group, s.node
+	h := Health{Node: n, Addr: n.Addr(), Info: Info{Info: node.Info{Run: "-", Role: "-", Version: "-"}}}
+	look := g.checkAddress
 	// The name may be a load balancer's, which leads to the right server now and then.
-	if n.isWrongServer() {
-		look = n.SeveralServers
-		n.nextAddress(ctx, n.client)
+	if n.Standing().IsWrongServer() {
+		look = g.SeveralServers
+		s.NextAddress()
+		node.HangUp(ctx, n.Client())
 	}
 	// The connection is opened first: that has a time of its own, and is not part of the round trip.
-	err := n.client.Ping(ctx).Err()
-	bounded, cancel := context.WithTimeout(ctx, n.cfg.Timeout)
+	err := n.Client().Ping(ctx).Err()
+	bounded, cancel := context.WithTimeout(ctx, g.cfg.Timeout)
 	defer cancel()
 	var server redis.Error
 	if err == nil || errors.As(err, &server) {
 		began := time.Now()
 		var info Info
-		update := n.cfg.group.toStore(n)
-		info, err = ReadInfo(bounded, n.client, n.cfg.group.Members.Load().stored, update)
+		settings, update := s.Question()
+		info, err = ReadInfo(bounded, n.Client(), settings, update)
 		// The server may be another member.
-		if id := n.verdict.Load().id; err == nil && id != "" && id != info.id && info.list.has(info.id) {
-			n.nextAddress(bounded, n.client)
+		if id := g.Members.Load().ID(s.index); err == nil && id != "" && id != info.ID && info.List.has(info.ID) {
+			s.NextAddress()
+			node.HangUp(bounded, n.Client())
 			began = time.Now()
-			info, err = ReadInfo(bounded, n.client, n.cfg.group.Members.Load().stored, update)
+			info, err = ReadInfo(bounded, n.Client(), settings, update)
 		}
 		if err == nil {
 			h.Info, h.RTT = info, time.Since(began)
 			h.Ahead = time.UnixMicro(info.Clock).Sub(began.Add(h.RTT / 2))
 		}
 	}
-	if n.cfg.Plain { // a grant is one SET, and does not check for lost data
-		if _, err = n.client.SetArgs(bounded, Prefix+"none", 0, redis.SetArgs{Mode: "XX", TTL: time.Millisecond}).Result(); errors.Is(err, redis.Nil) {
+	if g.cfg.Plain { // a grant is one SET, and does not check for lost data
+		if _, err = n.Client().SetArgs(bounded, node.Prefix+"none", 0, redis.SetArgs{Mode: "XX", TTL: time.Millisecond}).Result(); errors.Is(err, redis.Nil) {
 			err = nil
 		}
 	}
 	switch {
 	case err != nil && ctx.Err() != nil:
-		h.Err = &Error{text: "not checked: " + ctx.Err().Error(), cause: ctx.Err()}
+		h.Err = &node.Error{Text: "not checked: " + ctx.Err().Error(), Cause: ctx.Err()}
 	case err != nil:
-		h.Err = Explain(err, n.cfg.Timeout)
-	case n.cfg.Plain: // clients do not check the server
+		h.Err = node.Explain(err, g.cfg.Timeout)
+	case g.cfg.Plain: // clients do not check the server
 		if why := h.Info.unfit(); why != nil {
 			h.Warnings = append(h.Warnings, why)
 		}
 	default:
-		if why := h.Info.unknown; why != "" {
-			h.Warnings = append(h.Warnings, &Error{Check: "info", text: "its restarts are not noticed, after which two clients may hold one key: " + why})
+		if why := h.Info.Unknown; why != "" {
+			h.Warnings = append(h.Warnings, &node.Error{Code: node.NoInfo, Text: "its restarts are not noticed, after which two clients may hold one key: " + why})
 		}
 		if h.Info.Dropped {
 			h.Warnings = append(h.Warnings, errDropped)
 		}
-		if why := h.Info.cannotVote(); why != nil {
+		if why := h.Info.CannotVote(); why != nil {
 			h.Err = why
-		} else if why := n.cfg.group.noteLook(n.Index, look(ctx, n.client, h.Info)); why != nil {
+		} else if why := g.noteLook(n.Index, look(ctx, n.Client().Options(), n.Client(), h.Info)); why != nil {
 			h.Err = why
 		} else if h.Info.RestartWait() > 0 {
-			h.Err = h.Info.waitError(h.Info.RestartWait())
-		} else if why := n.clock.stepped(); why != nil {
+			h.Err = node.WaitError(h.Info.RestartWait(), h.Info.List != nil)
+		} else if why := n.Standing().Stepped(); why != nil {
 			h.Err = why
 		}
 	}
 	return h
 }
 
-var errDropped = &Error{Check: "transactions", text: "has left out the locks in its append-only file when it started: the Redis user default has no rights"}
+var errDropped = &node.Error{Code: node.Dropped, Text: "has left out the locks in its append-only file when it started: the Redis user default has no rights"}
 
 // compare adds warnings about replicas, and about clocks that are far off the others'. A node whose
 // clock is too far ahead grants no locks.
@@ -163,7 +168,7 @@ func compare(all []Health, maxTTL time.Duration, plain bool) {
 		}
 		ahead = append(ahead, h.Ahead)
 		if count := h.Info.Replicas; count != "-" && count != "0" {
-			h.Warnings = append(h.Warnings, &Error{Check: "replicas", text: "has a replica: if that is promoted while this master is cut off, two clients can hold one key"})
+			h.Warnings = append(h.Warnings, &node.Error{Code: node.HasReplicas, Text: "has a replica: if that is promoted while this master is cut off, two clients can hold one key"})
 		}
 	}
 	slices.Sort(ahead)
@@ -171,13 +176,13 @@ func compare(all []Health, maxTTL time.Duration, plain bool) {
 		if all[i].Info.Clock == 0 {
 			continue
 		}
-		if off := all[i].Ahead - ahead[(len(ahead)-1)/2]; off > MaxAhead && !plain && all[i].Err == nil {
-			all[i].Err = &Error{Check: "clock", text: fmt.Sprintf("its clock is %v ahead of the other nodes': grants no locks until it is right", off.Round(time.Second))}
+		if off := all[i].Ahead - ahead[(len(ahead)-1)/2]; off > node.MaxAhead && !plain && all[i].Err == nil {
+			all[i].Err = &node.Error{Code: node.WrongClock, Text: fmt.Sprintf("its clock is %v ahead of the other nodes': grants no locks until it is right", off.Round(time.Second))}
 			continue
 		}
 		// Of two clocks, either may be wrong.
 		if off := all[i].Ahead - ahead[len(ahead)/2]; len(ahead) > 2 && off.Abs() > maxTTL {
-			all[i].Warnings = append(all[i].Warnings, &Error{Check: "clock", text: fmt.Sprintf("its clock is %v off the other nodes': after a loss of data, fences might not rise", off.Round(time.Second))})
+			all[i].Warnings = append(all[i].Warnings, &node.Error{Code: node.WrongClock, Text: fmt.Sprintf("its clock is %v off the other nodes': after a loss of data, fences might not rise", off.Round(time.Second))})
 		}
 	}
 }

@@ -1,0 +1,86 @@
+package inspect
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/members"
+	"github.com/quorumlock/quorumlock/internal/node"
+)
+
+// examineServer returns a server as a member, or why it cannot be a node. It changes nothing: a new
+// server has no id yet.
+//
+// A server that is a node already is returned as the list has it. It must not have moved: whoever
+// started an empty server at the old address could give that the same id, and one node would vote
+// twice.
+func (o *operator) examineServer(ctx context.Context, addr string) (members.Member, error) {
+	m := o.group.Members.Load()
+	client := o.group.Connect(ctx, addr)
+	defer client.Close()
+	info, err := members.ReadInfo(ctx, client, m.Stored(), node.Update{})
+	if err != nil {
+		return members.Member{}, node.Explain(err, o.cfg.Timeout)
+	}
+	ahead := time.Until(time.UnixMicro(info.Clock))
+	if why := cmp.Or(info.CannotVote(), m.List.OtherDeployment(info)); why != nil {
+		return members.Member{}, why
+	}
+	if why := o.group.SeveralServers(ctx, client.Options(), client, info); why != nil {
+		return members.Member{}, why
+	}
+	present := m.List.Remaining()
+	if at := slices.IndexFunc(present, func(known members.Member) bool { return known.ID == info.ID }); at >= 0 {
+		known := present[at]
+		leads := func(old string) bool { return o.leads(ctx, old, info) }
+		if !slices.Contains(known.Addrs, addr) && !slices.ContainsFunc(known.Addrs, leads) {
+			return members.Member{}, fmt.Errorf("has the data of the node at %s: start it empty", known.Addrs[0])
+		}
+		return known, nil
+	}
+	// While both lists count, those of the nodes whose clocks are far ahead would grant no locks.
+	if off := (ahead - o.clocksAhead).Abs(); off > node.MaxAhead {
+		return members.Member{}, fmt.Errorf("its clock is %v off the present nodes': set the clocks first", off.Round(time.Second))
+	}
+	return members.Member{ID: info.ID, Addrs: []string{addr}}, nil
+}
+
+// leads reports whether an address leads to the server that has given info.
+func (o *operator) leads(ctx context.Context, addr string, info members.Info) bool {
+	client := o.group.Connect(ctx, addr)
+	defer client.Close()
+	found, err := members.ReadInfo(ctx, client, o.group.Members.Load().Stored(), node.Update{})
+	return err == nil && found.ID == info.ID && found.Run == info.Run
+}
+
+// check checks the nodes, and notes the median of their clocks.
+func (o *operator) check(ctx context.Context) (*members.Members, []members.Health) {
+	m, all := o.group.Check(ctx)
+	var ahead []time.Duration
+	for _, h := range all {
+		if h.Info.Clock > 0 {
+			ahead = append(ahead, h.Ahead)
+		}
+	}
+	if ahead != nil {
+		slices.Sort(ahead)
+		o.clocksAhead = ahead[(len(ahead)-1)/2]
+	}
+	return m, all
+}
+
+// checkAlone returns why a restart may lose the data of the deployment's only node, or nil. That
+// must not happen during a change, which no other node remembers.
+func checkAlone(ctx context.Context, m *members.Members) error {
+	if len(m.Voters) > 1 {
+		return nil
+	}
+	only := m.Voters[0]
+	if why := members.CheckPersistence(ctx, only.Client()); why != nil {
+		return fmt.Errorf("%s must not restart until the change is over, or two clients could hold one key: %w", only.Addr(), why)
+	}
+	return nil
+}

@@ -1,0 +1,78 @@
+package members
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/redis/go-redis/v9"
+)
+
+// How many connections look for a second server behind an address. A load balancer that chooses one
+// of two servers by chance hides the other one from 8 connections in 1 of 256 cases, and from 3 in
+// 1 of 8.
+const (
+	probes       = 8
+	probesOfList = 3 // if the server's list has other nodes
+)
+
+// cleanLooks is how many checks in a row must find one server behind an address that led to
+// several, before the next one clears it. If it had led to one before, one check is enough.
+const cleanLooks = 10
+
+// SeveralServers returns an error if the address in options leads to several servers, as that of a
+// load balancer does. info was read by connection. There are several if a new connection shows
+// another server, while the given one still shows the same.
+func (g *Group) SeveralServers(ctx context.Context, options *redis.Options, connection redis.Cmdable, info Info) *node.Error {
+	found := make([]Info, probes)
+	if len(info.List.all()) > 1 {
+		found = found[:probesOfList]
+	}
+	var all sync.WaitGroup
+	for i := range found {
+		all.Go(func() {
+			client := node.Connect(ctx, options, g.cfg.Timeout)
+			defer client.Close()
+			// After an error, the info is empty.
+			found[i], _ = ReadInfo(ctx, client, g.Members.Load().stored, node.Update{})
+		})
+	}
+	all.Wait()
+	for _, other := range found {
+		if !info.isOther(other) {
+			continue
+		}
+		if again, err := ReadInfo(ctx, connection, g.Members.Load().stored, node.Update{}); err == nil && !info.isOther(again) {
+			return &node.Error{Code: node.WrongServer, Permanent: true, Text: "leads to several servers, as a load balancer does: give each node an address of its own"}
+		}
+	}
+	return nil
+}
+
+// noteLook notes what a look behind the address of a node has found: several is the error if that
+// leads to several servers, or nil. It returns why the address cannot be trusted yet, or nil.
+func (g *Group) noteLook(index int, several *node.Error) (why *node.Error) {
+	g.reconsider(func() {
+		v := &g.views[index]
+		switch {
+		case several != nil:
+			v.several, v.doubts = several, cleanLooks
+		case v.single || v.doubts == 0:
+			v.several, v.single = nil, true
+		default:
+			v.doubts--
+		}
+		why = v.several
+	})
+	return why
+}
+
+// checkAddress is [Group.SeveralServers] for an address that is not in the node's list. Those in the
+// list have led to one server before, so that few processes open further connections.
+func (g *Group) checkAddress(ctx context.Context, options *redis.Options, connection redis.Cmdable, info Info) *node.Error {
+	if slices.ContainsFunc(info.List.all(), func(m Member) bool { return m.ID == info.ID && slices.Contains(m.Addrs, node.Addr(options)) }) {
+		return nil
+	}
+	return g.SeveralServers(ctx, options, connection, info)
+}

@@ -1,0 +1,106 @@
+package members
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// This file is for the operator who changes the list of nodes while clients run (R10). From one
+// list to the next there is a time in which both count.
+
+// ChangeKey is the key that an operator locks. Its fences are the numbers of lists.
+const ChangeKey = node.Prefix + "change/"
+
+// What a client logs if it was given other nodes than the list has, or a shorter MaxTTL.
+const (
+	Outdated    = "redlock: the addresses of this client are out of date"
+	ShortMaxTTL = "redlock: raise the MaxTTL of this client to that of the nodes"
+)
+
+// Adopt makes list the group's own, if it is newer. Then the group passes it on, as every client
+// does.
+func (g *Group) Adopt(list *List) {
+	g.reconsider(func() { g.proposed = list })
+}
+
+// Begin returns the list with which the change from l to nodes begins, or nil if there is nothing
+// to change: no node and no setting. present and next are the settings before and after the change.
+func (l *List) Begin(number int64, nodes []Member, present, next node.Settings) *List {
+	present.Nodes, next.Nodes = 0, 0
+	both := &List{Number: max(number, l.Number+1), Nodes: l.Nodes, Next: nodes, Settings: []node.Settings{next, next}}
+	// A smaller MaxTTL counts when the change ends.
+	both.Settings[0].MaxTTL = max(present.MaxTTL, next.MaxTTL)
+	if next == present && slices.EqualFunc(l.Nodes, nodes, func(old, new Member) bool { return old.ID == new.ID }) {
+		return nil
+	}
+	both.acceptSettings(append([]node.Settings{present}, l.Settings...))
+	return both
+}
+
+// End returns the list that ends the change which this one belongs to: the next nodes count alone.
+// All operators make the same one.
+func (l *List) End() *List {
+	last := &List{Number: l.Number + 1, Nodes: l.Next, Settings: l.Settings[1:2:2]}
+	last.acceptSettings(l.Settings)
+	return last
+}
+
+// acceptSettings notes that clients with these settings follow the list.
+func (l *List) acceptSettings(former []node.Settings) {
+	for _, s := range former {
+		if !slices.Contains(l.Settings, s) {
+			l.Settings = append(l.Settings, s)
+		}
+	}
+}
+
+// Confirmed reports whether a majority has the list, by what Check has found.
+func (m *Members) Confirmed(all []Health) bool { return m.Rule.Won(m.List.on(all)) }
+
+// on returns the nodes that have the list, by what Check has found.
+func (l *List) on(all []Health) (nodes quorum.Set) {
+	for _, h := range all {
+		if h.Info.Clock > 0 && h.Info.List.Same(l) {
+			nodes = nodes.With(h.Node.Index)
+		}
+	}
+	return nodes
+}
+
+// Connect returns a client for a server that need not be a node. It is reached as the nodes are.
+func (g *Group) Connect(ctx context.Context, addr string) *redis.Client {
+	return node.Connect(ctx, g.optionsFor(addr), g.cfg.Timeout)
+}
+
+// Prepare returns a server that can be a node as a member. If it is new, it begins to
+// wait, so that it grants locks by the time at which it becomes a node. wait is what is left of
+// that. It also gets the present list: without one, it could become a deployment of its own if the
+// change does not go on.
+func (g *Group) Prepare(ctx context.Context, addr string) (_ Member, wait time.Duration, _ error) {
+	m := g.Members.Load()
+	client := g.Connect(ctx, addr)
+	defer client.Close()
+	info, err := ReadInfo(ctx, client, m.stored, node.Update{})
+	if at := slices.IndexFunc(m.List.Nodes, func(known Member) bool { return known.ID == info.ID }); at >= 0 {
+		return m.List.Nodes[at], 0, nil
+	}
+	if err == nil && info.List == nil {
+		text, _ := json.Marshal(m.List) // cannot fail: there are only numbers and strings
+		update := node.Update{Settings: true, From: info.Nodes, Nodes: cmp.Or(info.ID, rand.Text()) + " " + string(text)}
+		info, err = ReadInfo(ctx, client, m.stored, update)
+	}
+	if err != nil {
+		return Member{}, 0, node.Explain(err, g.cfg.Timeout)
+	}
+	return Member{ID: info.ID, Addrs: []string{addr}}, info.RestartWait(), nil
+}

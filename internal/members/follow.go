@@ -1,0 +1,153 @@
+package members
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// This file follows the newest list: it finds a node for each of its members (R10).
+
+// newestMembers returns the members by the newest list that a node has told. It opens nodes that
+// this client does not know yet, and notes those that are no longer in the list. Callers hold mu.
+func (g *Group) newestMembers() *Members {
+	m := g.Members.Load()
+	list := m.List
+	if g.proposed.number() > list.number() {
+		list = g.proposed
+	}
+	for _, v := range g.views {
+		if l := v.info.List; l.number() > list.number() && m.List.OtherDeployment(v.info) == nil && v.info.unfit() == nil && v.info.Refuses(g.cfg.Settings) == nil {
+			list = l
+		}
+	}
+	if l := g.renewed(m); l != nil {
+		list = l
+	}
+	if list == nil || g.closed || g.cfg.Plain {
+		return m
+	}
+	next := &Members{List: list, Nodes: slices.Clone(m.Nodes), seats: slices.Clone(m.seats), Number: list.Number, MaxTTL: cmp.Or(list.MaxTTL(), m.MaxTTL)}
+	own := g.cfg.Settings
+	own.MaxTTL = m.stored.MaxTTL
+	next.stored = list.stored(own)
+	g.assign(next)
+	next.Rule = quorum.Majorities(next.halves[0], next.halves[1])
+	for i, n := range next.Nodes {
+		next.ids = append(next.ids, g.views[i].memberID)
+		if next.Rule.Members().Has(i) {
+			next.Voters = append(next.Voters, n)
+		}
+	}
+	complete := !slices.ContainsFunc(g.views, func(v view) bool { return v.memberID != "" && v.info.ID != v.memberID })
+	for i, n := range next.Nodes {
+		switch v := &g.views[i]; {
+		case v.memberID != "" || v.removed:
+		case v.given && v.info.ID == "" && !complete:
+			// It may be the member that is still missing, at another address.
+			if !g.heard.Has(i) {
+				n.Send(node.Ping())
+			}
+		default:
+			v.removed = true
+			g.leaving = append(g.leaving, n)
+		}
+	}
+	if list == m.List && next.Rule == m.Rule && slices.Equal(next.Nodes, m.Nodes) {
+		return m
+	}
+	return next
+}
+
+// renewed returns the list of another deployment that a majority of the nodes belongs to, or nil.
+// Then all were replaced by empty servers at the same addresses, and set up again, while this
+// client was idle. Callers hold mu.
+func (g *Group) renewed(m *Members) *List {
+	// A load balancer may lead to several deployments.
+	if clock.Now().Sub(g.confirmed) <= g.cfg.Settings.MaxTTL {
+		return nil
+	}
+	for _, n := range m.Voters {
+		list, nodes := g.views[n.Index].info.List, quorum.Set(0)
+		for _, other := range m.Voters {
+			if v := g.views[other.Index]; m.List.OtherDeployment(v.info) != nil && v.info.List.Same(list) && v.info.Refuses(g.cfg.Settings) == nil {
+				nodes = nodes.With(other.Index)
+			}
+		}
+		if m.Rule.Won(nodes) {
+			return list
+		}
+	}
+	return nil
+}
+
+// assign finds the node for each member of the list of m, and opens those that are missing. Callers
+// hold mu.
+func (g *Group) assign(m *Members) {
+	for i := range g.views {
+		g.views[i].memberID = ""
+	}
+	find := func(member Member, matches ...func(view) bool) (found bool) {
+		for _, match := range matches {
+			i := slices.IndexFunc(g.views, func(v view) bool { return !v.removed && v.memberID == "" && match(v) })
+			if i >= 0 {
+				g.views[i].memberID = member.ID
+				return true
+			}
+		}
+		return false
+	}
+	var missing []Member
+	for _, member := range m.List.all() {
+		byID := func(v view) bool { return v.info.ID == member.ID }
+		byBoth := func(v view) bool { return byID(v) && slices.Contains(member.Addrs, v.addr) }
+		if !g.isAssigned(member) && !find(member, byBoth, byID) {
+			missing = append(missing, member)
+		}
+	}
+	// The others have not answered, have lost their ids, or their name leads to another member.
+	for _, member := range missing {
+		byAddr := func(v view) bool { return slices.Contains(member.Addrs, v.addr) }
+		if !g.isAssigned(member) && !find(member, byAddr) {
+			i := g.addNode(m, g.optionsFor(member.Addrs[0]))
+			g.views[i].memberID = member.ID
+			m.Nodes[i].Send(node.Ping()) // the verdicts on other nodes may depend on its answer
+		}
+	}
+	for half, members := range [][]Member{m.List.Nodes, m.List.Next} {
+		for i, v := range g.views {
+			if !v.removed && slices.ContainsFunc(members, func(member Member) bool { return member.ID == v.memberID }) {
+				m.halves[half] = m.halves[half].With(i)
+			}
+		}
+	}
+}
+
+func (g *Group) isAssigned(member Member) bool {
+	return slices.ContainsFunc(g.views, func(v view) bool { return !v.removed && v.memberID == member.ID })
+}
+
+// followMaxTTL returns m with the MaxTTL in the meta keys of its nodes, if its list does not say
+// one. Should they differ, leases get the shortest one, and restart waits the longest. Callers hold
+// mu.
+func (g *Group) followMaxTTL(m *Members) *Members {
+	if g.cfg.Plain || m.List != nil && len(m.List.Settings) > 0 {
+		return m
+	}
+	var all []time.Duration
+	for _, n := range m.Voters {
+		if i := g.views[n.Index].info; i.Meta != "" && i.List.Same(m.List) && i.unfit() == nil && i.Refuses(g.cfg.Settings) == nil {
+			all = append(all, i.Settings.MaxTTL)
+		}
+	}
+	if all == nil || slices.Min(all) == m.MaxTTL && slices.Max(all) == m.stored.MaxTTL {
+		return m
+	}
+	next := *m
+	next.MaxTTL, next.stored.MaxTTL = slices.Min(all), slices.Max(all)
+	return &next
+}

@@ -1,0 +1,318 @@
+package members
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// Config is that of the nodes, and the client's own settings.
+type Config struct {
+	Timeout  time.Duration // bound on one exchange with a node
+	Plain    bool          // nodes remember nothing
+	Settings node.Settings
+	Logger   *slog.Logger // must not block
+	Process  string       // this process's id in the wait queues
+	Name     string       // who this process is, for people; empty: the nodes are not told
+	Listener Listener     // may be nil
+}
+
+// Listener is told what changes on the nodes. It must not block.
+type Listener interface {
+	node.Listener
+	// Changed says that the group has other members.
+	Changed()
+	// Paused says that this machine's clocks have lost that much time.
+	Paused(lost time.Duration)
+}
+
+// Group is the nodes of one client. It begins with those that the client was given, learns the
+// deployment's list from any of them, and follows when that changes (R10). It also decides which
+// nodes may vote. It is safe for concurrent use.
+type Group struct {
+	cfg        Config
+	given      []*redis.Options
+	Members    atomic.Pointer[Members] // the present ones; only the Group stores them
+	background sync.WaitGroup          // goroutines for which Close waits
+	open       context.Context         // ends when Close begins
+	end        context.CancelFunc
+	// lastPause has one value: the last pause of this machine. A node takes it out while it finds out
+	// whether there was another one. A mutex would not do: time does not go on in a testing/synctest
+	// bubble while a goroutine waits for one.
+	lastPause chan pause
+
+	mu        sync.Mutex
+	views     []view                  // guarded by mu; by index; a node that is down keeps its last one
+	heard     quorum.Set              // guarded by mu; nodes that have answered, or could not
+	settled   bool                    // guarded by mu; it is known which nodes may vote
+	news      chan struct{}           // guarded by mu; closed when a node answers or fails; nil: nobody waits
+	unsaved   unsaved                 // guarded by mu; all that the nodes have told
+	warned    map[string]bool         // guarded by mu; what the logger was told about this client's settings
+	closed    bool                    // guarded by mu
+	leaving   []*node.Node            // guarded by mu; they are no members any more, and are to be closed
+	confirmed clock.Instant           // guarded by mu; when a node of this deployment has answered last
+	proposed  *List                   // guarded by mu; the list of an operator, if this client is one
+	missed    map[string]clock.Window // guarded by mu; see CopyLater; nil while copyMissed does not run
+	idleTimer *time.Timer             // guarded by mu; calls askIdle
+}
+
+// Open returns a Group that begins with the nodes that options lead to. It does not connect yet.
+func Open(options []*redis.Options, cfg Config) *Group {
+	g := &Group{given: options, lastPause: make(chan pause, 1), warned: make(map[string]bool)}
+	g.open, g.end = context.WithCancel(context.Background())
+	g.lastPause <- pause{}
+	g.background.Add(1) // until Close: Wait must not meet the first goroutine
+	g.cfg = cfg
+	m := &Members{Rule: quorum.Majority(len(options)), MaxTTL: cfg.Settings.MaxTTL, stored: cfg.Settings}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for _, o := range options {
+		g.views[g.addNode(m, o)].given = true
+	}
+	m.Voters = m.Nodes
+	g.Members.Store(m)
+	return g
+}
+
+// addNode adds a node to m, and returns its index. Callers hold mu.
+func (g *Group) addNode(m *Members, o *redis.Options) int {
+	i := len(m.Nodes)
+	if i == quorum.MaxNodes { // a node that is closed, or is no member, gives way
+		if i = slices.IndexFunc(g.views, func(v view) bool { return v.removed }); i < 0 {
+			i = slices.IndexFunc(g.views, func(v view) bool { return v.memberID == "" })
+			g.leaving = append(g.leaving, m.Nodes[i])
+		}
+	}
+	if i == len(m.Nodes) {
+		m.Nodes = append(m.Nodes, nil)
+		m.seats = append(m.seats, nil)
+		g.views = append(g.views, view{})
+	}
+	m.seats[i] = g.newSeat(i, o)
+	m.Nodes[i] = m.seats[i].node
+	g.views[i] = view{addr: m.seats[i].addr}
+	return i
+}
+
+// Close closes all nodes, as [node.Node.Close] does, and returns their errors by index. When a majority
+// has confirmed everything, the others get less time.
+func (g *Group) Close(ctx context.Context) (m *Members, errs []error) {
+	g.mu.Lock()
+	first := !g.closed
+	g.closed = true // from now on, the members do not change
+	if g.idleTimer != nil {
+		g.idleTimer.Stop()
+	}
+	views := slices.Clone(g.views)
+	g.mu.Unlock()
+	g.end()
+	m = g.Members.Load()
+	errs = make([]error, len(m.Nodes))
+	var done atomic.Uint64 // a quorum.Set
+	majority := make(chan struct{})
+	for i, n := range m.Nodes {
+		if views[i].removed {
+			continue
+		}
+		g.background.Go(func() {
+			if errs[i] = n.Close(ctx, majority); errs[i] != nil {
+				return
+			}
+			one := quorum.Set(0).With(i)
+			if before := quorum.Set(done.Or(uint64(one))); !m.Rule.Won(before) && m.Rule.Won(before|one) {
+				close(majority)
+			}
+		})
+	}
+	if first {
+		g.background.Done()
+	}
+	g.background.Wait()
+	return m, errs
+}
+
+// holds reports whether a seat is still the group's: another node may have its index by now.
+func (g *Group) holds(s *seat) bool { return g.Members.Load().seats[s.index] == s }
+
+// setInfo stores a node's info, for which it was asked at sent. The answer may have waited for long
+// in a process that was stopped, and one on another connection may have overtaken it.
+func (g *Group) setInfo(s *seat, info Info, sent clock.Instant) {
+	g.reconsider(func() {
+		v := &g.views[s.index]
+		overtaken := info.Run == v.info.Run && info.Clock < v.info.Clock && sent.Mono() <= v.at.Mono()
+		if !g.holds(s) || overtaken {
+			return
+		}
+		if !g.cfg.Plain && v.info.Meta != "" && info.Ready.After(v.info.Ready) && info.RestartWait() > 0 {
+			g.cfg.Logger.Warn("redlock: node may have lost data, and grants no new locks",
+				"node", s.addr, "for", info.RestartWait().Round(time.Second))
+		}
+		v.info = info
+		v.at = sent
+		if g.Members.Load().List.OtherDeployment(info) == nil {
+			g.confirmed = sent
+			g.unsaved = g.unsaved.learn(info)
+		}
+		g.heard = g.heard.With(s.index)
+	})
+}
+
+// reconsider changes what the group knows. Then it follows the newest list, and publishes the
+// standing of each node.
+func (g *Group) reconsider(change func()) {
+	g.mu.Lock()
+	change()
+	m, before := g.followMaxTTL(g.newestMembers()), g.Members.Load()
+	g.refresh(m)
+	verdicts, settled := judge(g.views, m, g.cfg.Settings)
+	g.Members.Store(m)
+	g.spreadUnsaved(m, verdicts)
+	for i, v := range verdicts {
+		n := m.Nodes[i]
+		news := v.update.Unsaved != "" && n.Standing().Update.Unsaved == ""
+		n.Publish(g.views[i].standing(v, g.cfg.Plain))
+		if news && n.OpenFor(clock.Now()) > 0 { // otherwise its first request, or Check, tells it
+			n.AskInfo()
+		}
+	}
+	for _, n := range g.leaving { // now that nobody begins a request to them
+		g.background.Go(func() { _ = n.Close(context.Background(), nil) })
+	}
+	g.leaving = nil
+	if m.List != nil && g.idleTimer == nil && !g.closed {
+		g.idleTimer = time.AfterFunc(g.fresh(m), g.askIdle)
+	}
+	g.settle(settled)
+	given := quorum.All(len(g.given))
+	if m.List != nil && m.List.Next == nil && m.Rule.Members() != given && given&^g.heard == 0 {
+		g.warnOnce(Outdated, "nodes", m.List.String())
+	}
+	if own := g.cfg.Settings.MaxTTL; own < m.Settings().MaxTTL {
+		g.warnOnce(ShortMaxTTL, "own", own, "nodes", m.Settings().MaxTTL)
+	}
+	g.mu.Unlock()
+	if m != before && g.cfg.Listener != nil {
+		g.cfg.Listener.Changed()
+	}
+}
+
+// warnOnce logs a message, unless it was logged before. Callers hold mu.
+func (g *Group) warnOnce(message string, args ...any) {
+	if !g.warned[message] {
+		g.warned[message] = true
+		g.cfg.Logger.Warn(message, args...)
+	}
+}
+
+// refresh marks the answers that do not confirm the list. Some are older than half a MaxTTL: no
+// change of the list takes less. Others are from before a node was seen without its data: the same
+// server may have given them at another address. A node without its data gets the list back only if
+// a majority confirms it. So refresh asks for the marked answers again while there is such a node.
+// Callers hold mu.
+func (g *Group) refresh(m *Members) {
+	now, fresh, lastBlank := clock.Now(), g.fresh(m), clock.Instant{}
+	for i := range g.views {
+		v := &g.views[i]
+		if v.removed || v.info.Clock == 0 || v.info.Meta != "" {
+			v.blankAt = clock.Instant{}
+			continue
+		}
+		if v.blankAt == (clock.Instant{}) {
+			v.blankAt = v.at
+		}
+		if v.blankAt.Mono() > lastBlank.Mono() {
+			lastBlank = v.blankAt
+		}
+	}
+	for i := range g.views {
+		v := &g.views[i]
+		// Without a list, a blank node gets none back.
+		v.old = now.Sub(v.at) > fresh || m.List != nil && v.at.Mono() < lastBlank.Mono()
+		if lastBlank != (clock.Instant{}) && v.old && v.info.Clock > 0 && !v.removed {
+			m.Nodes[i].AskInfo()
+		}
+	}
+}
+
+// fresh returns for how long an answer confirms the list.
+func (g *Group) fresh(m *Members) time.Duration { return m.MaxTTL / 2 }
+
+// askIdle reads the info of nodes again to which this process has sent nothing for a while.
+// Otherwise a process that locks once an hour would not notice a change of the nodes before the old
+// ones have stopped.
+func (g *Group) askIdle() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.closed {
+		return
+	}
+	m, now := g.Members.Load(), clock.Now()
+	for _, n := range m.Voters {
+		if now.Sub(g.views[n.Index].at) > g.fresh(m) {
+			n.AskInfo()
+		}
+	}
+	g.idleTimer.Reset(g.fresh(m))
+}
+
+// failed notes that a node is unavailable. It is called after each exchange that fails. While two
+// lists count, it asks the other nodes for a newer one: the nodes of the first list may stop as
+// soon as the next ones count alone, and then no round begins that could tell.
+func (g *Group) failed(index int) {
+	if m := g.Members.Load(); m.halves[1] != 0 {
+		for _, n := range m.Voters {
+			n.Send(node.Ping())
+		}
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.heard = g.heard.With(index)
+	g.views[index].failedAt = clock.Now()
+	g.settle(false)
+}
+
+// settle notes whether it is known which nodes may vote, and wakes those that await news. Callers
+// hold mu.
+func (g *Group) settle(settled bool) {
+	g.settled = g.settled || settled || g.Members.Load().Rule.Members()&^g.heard == 0
+	if g.news != nil {
+		close(g.news)
+		g.news = nil
+	}
+}
+
+// await waits until done reports true, for at most timeout. It calls done with mu locked, whenever
+// a node has answered or failed.
+func (g *Group) await(timeout time.Duration, done func() bool) {
+	var late <-chan time.Time
+	for {
+		g.mu.Lock()
+		over := done()
+		if !over && g.news == nil {
+			g.news = make(chan struct{})
+		}
+		news := g.news
+		g.mu.Unlock()
+		if over {
+			return
+		}
+		if late == nil {
+			late = time.After(timeout)
+		}
+		select {
+		case <-news:
+		case <-late:
+			return
+		}
+	}
+}

@@ -1,0 +1,105 @@
+package members
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/redis/go-redis/v9"
+)
+
+// Info is a node's info, with what it says about the deployment.
+type Info struct {
+	node.Info
+	List    *List // the deployment's nodes, as this one knows them; nil: it does not
+	unsaved unsaved
+}
+
+func parse(i node.Info) Info {
+	return Info{Info: i, List: parseList(i.Nodes), unsaved: parseUnsaved(i.Unsaved)}
+}
+
+// ReadInfo is [node.ReadInfo].
+func ReadInfo(ctx context.Context, client redis.Cmdable, s node.Settings, u node.Update) (Info, error) {
+	info, err := node.ReadInfo(ctx, client, s, u)
+	return parse(info), err
+}
+
+// CannotVote returns why the server grants no locks to any client until something is changed, or
+// nil.
+func (i Info) CannotVote() *node.Error { return cmp.Or(i.unfit(), i.noWrites()) }
+
+// noWrites returns why the server refuses what a grant does, or nil.
+func (i Info) noWrites() *node.Error {
+	if i.WriteError == "" {
+		return nil
+	}
+	return node.ServerError(i.WriteError)
+}
+
+// unfit returns why the server cannot be a node, or nil.
+func (i Info) unfit() *node.Error {
+	switch {
+	case i.Meta != "" && i.Settings.Nodes == 0:
+		version, _, _ := strings.Cut(i.Meta, " ")
+		if !strings.HasPrefix(version, "v") {
+			version = "the latest version"
+		}
+		return &node.Error{Code: node.LaterFormat, Permanent: true, Text: fmt.Sprintf("set up by a later version of quorumlock: upgrade this client to %.20s", version)}
+	case i.Role == "replica":
+		return &node.Error{Code: node.Replica, Permanent: true, Text: "a replica, not a master: it can lose locks"}
+	case i.Evicts:
+		return &node.Error{Code: node.Evicts, Permanent: true, Text: "may evict keys, and so lose locks: set maxmemory-policy noeviction"}
+	}
+	return nil
+}
+
+// Refuses returns why the node refuses a client with these settings, or nil (R10).
+func (i Info) Refuses(s node.Settings) *node.Error {
+	accepted := []node.Settings{i.Settings}
+	if i.List != nil { // it says how many nodes there are, and which settings were accepted before
+		s.Nodes = i.Settings.Nodes
+		accepted = append(accepted, i.List.Settings...)
+	}
+	named := slices.ContainsFunc(accepted, func(a node.Settings) bool { return a.Deployment == s.Deployment })
+	follows := slices.ContainsFunc(accepted, func(a node.Settings) bool { return a.MaxTTL <= s.MaxTTL })
+	text := ""
+	switch {
+	case i.Meta == "" || i.Settings.Nodes == s.Nodes && named && follows:
+		return nil
+	case i.Settings.Nodes > s.Nodes:
+		text = fmt.Sprintf("set up for %d nodes, and this client has %d: list all of them, or see redlock nodes set", i.Settings.Nodes, s.Nodes)
+	case i.Settings.Nodes < s.Nodes:
+		text = fmt.Sprintf("set up for %d nodes, and this client has %d: to add nodes, see redlock nodes set", i.Settings.Nodes, s.Nodes)
+	case !named:
+		text = fmt.Sprintf("set up for Deployment %q, and this client has %q: use the same, or see redlock nodes set", i.Settings.Deployment, s.Deployment)
+	default:
+		text = fmt.Sprintf("set up for MaxTTL %v, and this client has %v: use that or a longer one, or see redlock nodes set", i.Settings.MaxTTL, s.MaxTTL)
+	}
+	return &node.Error{Code: node.OtherSettings, Permanent: true, Text: text}
+}
+
+// forming returns the value of quorumlock:nodes for a node that is set up without a list. Until a
+// client has seen the same settings on all nodes, and has left only the id there, it has no vote.
+func forming(id string, nodes int) string { return fmt.Sprintf("%s of %d", id, nodes) }
+
+func (i Info) isForming() bool { return i.Nodes == forming(i.ID, i.Settings.Nodes) }
+
+// isPartOf reports whether a client with these settings sets the node up again: it has no list, is
+// in its restart wait, and was set up for fewer nodes.
+func (i Info) isPartOf(s node.Settings) bool {
+	fewer := i.Settings.Nodes < s.Nodes
+	s.Nodes = i.Settings.Nodes
+	return fewer && i.Meta != "" && i.List == nil && i.RestartWait() > 0 && i.Refuses(s) == nil
+}
+
+// isOther reports whether other is certainly of another server process.
+func (i Info) isOther(other Info) bool {
+	if i.Run != "-" && other.Run != "-" {
+		return other.Clock > 0 && i.Run != other.Run
+	}
+	return i.ID != "" && other.ID != "" && i.ID != other.ID
+}

@@ -1,0 +1,71 @@
+package members
+
+import (
+	"encoding/json"
+	"slices"
+)
+
+// This file decides which addresses a list has for each of its nodes.
+
+// encode returns the list as it is stored, with the addresses that nodes know and those of this
+// client.
+func (l *List) encode(views []view) string {
+	list := *l
+	for _, members := range []*[]Member{&list.Nodes, &list.Next} {
+		*members = slices.Clone(*members)
+		for i, m := range *members {
+			(*members)[i].Addrs = l.addrsOf(m, views)
+		}
+	}
+	text, _ := json.Marshal(list) // cannot fail: there are only numbers and strings
+	return string(text)
+}
+
+// addrsOf returns the addresses of a member: those that nodes know first, since all clients have to
+// agree on them, and then those by which this client reaches it, if there is room.
+func (l *List) addrsOf(m Member, views []view) []string {
+	known, own, certain := slices.Clone(m.Addrs), []string(nil), l.namesAll(views)
+	isOthers := func(addr string) bool {
+		return slices.ContainsFunc(l.all(), func(other Member) bool { return other.ID != m.ID && slices.Contains(other.Addrs, addr) })
+	}
+	for _, v := range views {
+		if v.info.List != nil && v.info.List.Same(l) {
+			for _, same := range v.info.List.all() {
+				if same.ID == m.ID {
+					known = append(known, same.Addrs...)
+				}
+			}
+		}
+		if certain && v.given && v.info.ID == m.ID && !isOthers(v.addr) {
+			own = append(own, v.addr)
+		}
+	}
+	if slices.ContainsFunc(slices.Concat(known, own), func(addr string) bool { return !IsLocal(addr) }) {
+		known, own = slices.DeleteFunc(known, IsLocal), slices.DeleteFunc(own, IsLocal)
+	}
+	slices.Sort(known)
+	known = slices.Compact(known)
+	known = known[:min(len(known), maxAddrs)]
+	for _, addr := range own {
+		if len(known) < maxAddrs && !slices.Contains(known, addr) {
+			known = append(known, addr)
+		}
+	}
+	slices.Sort(known)
+	return known
+}
+
+// namesAll reports whether a client was given one address for each member, and no other. Otherwise
+// one of them may lead to the wrong server for a while, and nobody can tell which.
+func (l *List) namesAll(views []view) bool {
+	var ids []string
+	for _, v := range views {
+		if v.given && (!v.single || v.several != nil) {
+			return false
+		} else if v.given {
+			ids = append(ids, v.info.ID)
+		}
+	}
+	slices.Sort(ids)
+	return slices.EqualFunc(ids, l.all(), func(id string, m Member) bool { return id == m.ID })
+}

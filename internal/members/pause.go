@@ -1,0 +1,79 @@
+package members
+
+import (
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// This file tells a pause of this machine from steps of the nodes' clocks. When a hypervisor stops
+// a machine, both its clocks lose time, and all nodes' clocks seem to have stepped.
+
+// pause is a pause of this machine.
+type pause struct {
+	step    node.Span // by how much the nodes' clocks seem to have moved
+	noticed clock.Instant
+}
+
+// Stepped keeps the node from granting for a restart wait, because keys may have expired early (A2),
+// unless it was this machine that stood still. It implements [node.Seat].
+func (s *seat) Stepped(step node.Span, since clock.Instant) {
+	g := s.group
+	if s.wasPause(step, since) {
+		return
+	}
+	g.reconsider(func() {
+		if g.holds(s) {
+			g.views[s.index].steadyAt = clock.Now().Add(g.Members.Load().RestartWait())
+		}
+	})
+}
+
+// wasPause reports whether the step that the node's clock seems to have made was a pause of this
+// machine: the clocks of a majority have made the same step. Then it tells the Listener for how long
+// leases have run on unnoticed.
+func (s *seat) wasPause(step node.Span, since clock.Instant) bool {
+	g := s.group
+	known := <-g.lastPause
+	defer func() { g.lastPause <- known }()
+	if known.noticed != s.counted && known.noticed.Sub(since) > 0 && step.Meets(known.step) {
+		s.counted = known.noticed // another node has found out
+		return true
+	}
+	members := g.Members.Load()
+	type answer struct {
+		index int
+		step  node.Span
+	}
+	answers := make(chan answer, len(members.Nodes))
+	asked := 0
+	for _, other := range members.Voters {
+		if other.Index != s.index {
+			g.background.Go(func() { answers <- answer{other.Index, other.ClockStep()} })
+			asked++
+		}
+	}
+	same, others := quorum.Set(0).With(s.index), quorum.Set(0)
+	// A node that hangs does not delay the others.
+	for ; asked > 0 && members.Rule.Vote(same, others) == quorum.Pending; asked-- {
+		a := <-answers
+		// The step may be so small that drift alone would explain it.
+		if moved := a.step.Low > 0 || a.step.High < 0; moved && a.step.Meets(step) {
+			same = same.With(a.index)
+		} else {
+			others = others.With(a.index)
+		}
+	}
+	if !members.Rule.Won(same) {
+		return false
+	}
+	known = pause{step, clock.Now()}
+	s.counted = known.noticed
+	g.cfg.Logger.Warn("redlock: this machine was paused, or the nodes' clocks were set", "by", step.High.Round(time.Millisecond))
+	if l := g.cfg.Listener; l != nil {
+		l.Paused(max(0, step.High))
+	}
+	return true
+}

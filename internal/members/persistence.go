@@ -1,0 +1,39 @@
+package members
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/redis/go-redis/v9"
+)
+
+// persistsNow returns why a restart of the server at this moment may lose locks, or nil.
+func persistsNow(ctx context.Context, client *redis.Client) error {
+	if err := CheckPersistence(ctx, client); err != nil {
+		return err
+	}
+	text, err := client.Info(ctx, "persistence").Result()
+	if strings.Contains(text, "aof_rewrite_in_progress:1") || strings.Contains(text, "aof_rewrite_scheduled:1") {
+		err = &node.Error{Code: node.NotDurable, Text: "is writing a new append-only file, and loads an old one if it restarts before that is complete: try again"}
+	}
+	return err
+}
+
+// CheckPersistence returns why a restart of the server may lose locks, or nil.
+func CheckPersistence(ctx context.Context, client *redis.Client) error {
+	found, err := client.ConfigGet(ctx, "*append*").Result()
+	if redis.HasErrorPrefix(err, "NOPERM") {
+		return &node.Error{Code: node.NotDurable, Text: "its persistence cannot be checked: the Redis user needs +config|get"}
+	}
+	if err != nil {
+		return &node.Error{Code: node.NotDurable, Text: "its persistence cannot be checked: " + node.Explain(err, client.Options().ReadTimeout).Error()}
+	}
+	for _, want := range [][2]string{{"appendonly", "yes"}, {"appendfsync", "always"}, {"no-appendfsync-on-rewrite", "no"}} {
+		if got := found[want[0]]; got != want[1] {
+			return &node.Error{Code: node.NotDurable, Text: fmt.Sprintf("a restart may lose locks: set %s %s in redis.conf (it is %s)", want[0], want[1], got)}
+		}
+	}
+	return nil
+}

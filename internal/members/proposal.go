@@ -1,0 +1,53 @@
+package members
+
+import (
+	"math"
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// proposalMargin is how far a proposal is ahead of what the nodes will show.
+const proposalMargin = 3 * time.Millisecond
+
+// Proposal returns the fence that grants propose at now, in ticks: more than any node's clock shows
+// when the grants arrive, so that all nodes grant the same one, and a second round trip is not
+// necessary (R5). Clocks that are more than MaxAhead ahead of the median do not count. A lease gets
+// a fence over maxFence only if too few nodes grant another: see [protocol.Reply].
+func (m *Members) Proposal(now clock.Instant) (fence, maxFence uint64) {
+	var buffer [8]time.Duration // so that few nodes need no allocation
+	clocks, known := buffer[:0], quorum.Set(0)
+	for _, n := range m.Voters {
+		// If the node loses its data, its fences begin again at its clock after a restart wait. A
+		// process that was paused for long must not have proposed larger ones.
+		if shown, ok := n.ClockOnArrival(now, clock.Drift(m.stored.MaxTTL)); ok {
+			clocks = append(clocks, shown)
+			known = known.With(n.Index)
+		}
+	}
+	if !m.Rule.Won(known) {
+		return 1, math.MaxUint64 // each node grants by its own clock
+	}
+	slices.Sort(clocks)
+	limit := clocks[(len(clocks)-1)/2] + node.MaxAhead
+	within, _ := slices.BinarySearch(clocks, limit) // how many clocks are not too far ahead
+	return uint64((clocks[within-1] + proposalMargin) / protocol.FenceTick), uint64(limit / protocol.FenceTick)
+}
+
+// KnowsClocks reports whether enough nodes have shown their clocks for a proposal: a majority whose
+// clocks agree, or all. Otherwise the missing ones would say which clocks are wrong.
+func (m *Members) KnowsClocks(now clock.Instant) bool {
+	var known quorum.Set
+	var clocks []int64
+	for _, n := range m.Voters {
+		if us := n.Clock(now); us != 0 {
+			known = known.With(n.Index)
+			clocks = append(clocks, us)
+		}
+	}
+	return known == m.Rule.Members() || m.Rule.Won(known) && slices.Max(clocks)-slices.Min(clocks) < node.MaxAhead.Microseconds()
+}

@@ -1,0 +1,33 @@
+package node
+
+import (
+	"fmt"
+	"strings"
+)
+
+// Prefix begins the names of all keys and channels that are not the callers' locks.
+const Prefix = "quorumlock:"
+
+// SlotPrefix begins the keys of the slots of semaphores.
+const SlotPrefix = Prefix + "slot:"
+
+// SlotKey returns the key of a semaphore's slot. Callers cannot lock it in another way.
+func SlotKey(name string, slot int) string { return fmt.Sprintf("%s{%s}/%d", SlotPrefix, name, slot) }
+
+// FenceField returns the field of a key's fence counter in quorumlock:fences.
+func FenceField(key string) int64 { return NewOwner("", key).fields[0].(int64) }
+
+// IsLock reports whether key may be that of a lock: a caller's, or a slot of a semaphore.
+func IsLock(key string) bool {
+	return key != "" && (!strings.HasPrefix(key, Prefix) || strings.HasPrefix(key, SlotPrefix))
+}
+
+// NameOfKey returns what a caller has locked: the name of the semaphore if key is one of its slots,
+// and otherwise key.
+func NameOfKey(key string) string {
+	name, isSlot := strings.CutPrefix(key, SlotPrefix+"{")
+	if end := strings.LastIndex(name, "}/"); isSlot && end >= 0 {
+		return name[:end]
+	}
+	return key
+}

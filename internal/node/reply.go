@@ -1,0 +1,163 @@
+package node
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// This file turns what the scripts reply into a reply to each request.
+
+func (n *Node) readInfoReply(_ *scriptCall, reply []any) bool {
+	if info, err := parseInfo(reply); err == nil {
+		n.heard(info)
+	}
+	return true
+}
+
+func (n *Node) readReleases(c *scriptCall, reply []any) bool {
+	for _, r := range c.requests {
+		r.reply = protocol.Reply{Vote: protocol.Granted}
+		if len(reply) == 0 { // all keys had their owner
+			continue
+		}
+		keys := reply[:min(len(r.owner.keys), len(reply))]
+		reply = reply[len(keys):]
+		// If it was sent twice, the first one may have released the keys.
+		if !r.twice && slices.ContainsFunc(keys, func(had any) bool { return had != int64(1) }) {
+			r.reply.Vote = protocol.Refused
+		}
+	}
+	return true
+}
+
+func (n *Node) readSets(c *scriptCall, reply []any) bool {
+	for i, r := range c.requests {
+		r.reply = protocol.Reply{Vote: protocol.Granted}
+		if len(reply) > 0 && reply[i] != "OK" {
+			// R3: the node has the owner's own value if an earlier call failed in the middle.
+			if refusal := r.parseRefusal(reply[i]); string(refusal.Value) != r.owner.id {
+				r.reply = refusal
+			}
+		}
+	}
+	return true
+}
+
+func (n *Node) readHeld(c *scriptCall, reply []any) bool {
+	if reply[0] == "meta" {
+		n.reader.stale = true
+		return false
+	}
+	n.clock.observe(reply[0])
+	for i, r := range c.requests {
+		code, _ := reply[i+1].(int64)
+		if code == -1 { // late, as in readGrants
+			return false
+		}
+		r.reply = protocol.Reply{Vote: protocol.Granted}
+		if holder, ok := reply[i+1].(string); ok {
+			r.reply.Value = protocol.Value(holder)
+			if r.Op == protocol.Extend {
+				r.reply.Vote = protocol.Refused
+				if holder == "" {
+					r.reply.Err = n.forgot()
+				}
+			}
+		} else if code != 1 {
+			// 0: a key is not this owner's. Any other number is the largest counter, because of which
+			// the node refuses a write-back.
+			r.reply = protocol.Reply{Vote: protocol.Refused, Fence: uint64(code)}
+		}
+	}
+	return true
+}
+
+func (n *Node) readGrants(c *scriptCall, reply []any) bool {
+	n.clock.observe(reply[0])
+	if len(reply) == 2 {
+		switch reply[1] {
+		case "meta":
+			n.reader.stale = true
+			return false
+		case "late": // this machine was suspended or paused, and the estimate of the node's clock was old
+			return false
+		}
+	}
+	for i, r := range c.requests {
+		if len(reply) == 1 { // all as proposed, which is args[2] of [Owner.Grant]
+			r.reply = protocol.Reply{Vote: protocol.Granted, Fence: uint64(r.args[2].(int64)), Sent: n.clock.exchangeBegan}
+			continue
+		}
+		switch result := reply[i+1].(type) {
+		case int64:
+			r.reply = protocol.Reply{Vote: protocol.Granted, Fence: uint64(result), Sent: n.clock.exchangeBegan}
+			if result == 0 {
+				r.reply = protocol.Reply{Err: &Error{Text: "the grant arrived after its undo"}}
+			}
+		case string:
+			r.reply = protocol.Reply{Err: cmp.Or(n.taken.waitError(n.clock.shown()), WaitError(0, n.taken.List != 0))}
+			if result == "ahead" {
+				r.reply.Err = &Error{Code: WrongClock, Text: "its clock is far ahead of the other nodes'"}
+			}
+		case []any:
+			r.reply = r.parseRefusal(result)
+			if r.resume && len(result) == 2 {
+				fence, _ := result[0].(int64)
+				left, _ := result[1].(int64)
+				r.reply = protocol.Reply{Vote: protocol.Granted, Fence: uint64(fence), Sent: n.clock.exchangeBegan, Left: time.Duration(left) * time.Millisecond}
+			}
+		default:
+			r.reply = protocol.Reply{Err: unexpected(result)}
+		}
+	}
+	return true
+}
+
+// parseRefusal reads {K} or {left, i, holder, …}, which lua/grants.lua explains.
+func (r *pending) parseRefusal(result any) protocol.Reply {
+	fields, _ := result.([]any)
+	if len(fields) == 1 {
+		return protocol.Reply{Err: &Error{Permanent: true,
+			Text: fmt.Sprintf("the semaphore has holders with a limit of %v: all clients must use the same limit", fields[0])}}
+	}
+	if len(fields) < 3 {
+		return protocol.Reply{Err: unexpected(result)}
+	}
+	fields = append(fields, nil, nil, nil) // those that may be missing
+	left, _ := fields[0].(int64)
+	index, _ := fields[1].(int64)
+	holder, _ := fields[2].(string)
+	key, _ := r.owner.keys[max(1, min(int(index), len(r.owner.keys)))-1].(string)
+	if left == -1 {
+		return protocol.Reply{Err: &Error{Permanent: true, Text: fmt.Sprintf("something else is stored under %q, and never expires", key)}}
+	}
+	before, _ := fields[3].(int64)
+	name, _ := fields[4].(string)
+	taken, _ := fields[5].(string)
+	return protocol.Reply{Vote: protocol.Refused, Key: key, Value: protocol.Value(holder), Left: time.Duration(max(0, left)) * time.Millisecond,
+		Before: max(0, int(before)), Name: protocol.ShownName(name), Taken: taken}
+}
+
+// forgot returns an error if the node may have forgotten locks, and has not begun to grant new
+// ones.
+func (n *Node) forgot() error {
+	s := n.Standing()
+	if n.cfg.Plain {
+		return nil
+	}
+	if s.Meta == "" {
+		return &Error{Code: Waits, Text: "has lost data"}
+	}
+	if why := cmp.Or(s.waitError(n.clock.shown()), s.Stepped()); why != nil {
+		return why
+	}
+	return nil
+}
+
+func unexpected(reply any) *Error {
+	return &Error{Text: fmt.Sprintf("unexpected reply to a script: %.80v", reply), Unavailable: true}
+}

@@ -1,0 +1,144 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/redis/go-redis/v9"
+)
+
+// This file says when a node's queue reads the node's info, and whom it tells.
+
+// InfoInterval is how long a node's info may be used before it is read again with the next requests.
+const InfoInterval = time.Second
+
+// Seat is a node's place among the nodes of its locker. It learns what the node's queue finds out,
+// and publishes the node's [Standing]. Only the queue's goroutine calls it.
+type Seat interface {
+	// Question returns the settings of the deployment, and what the node has to store now.
+	Question() (Settings, Update)
+	// Heard takes the node's info, for which it was asked at sent.
+	Heard(info Info, sent clock.Instant)
+	// Vouch follows Heard, unless the info came with other requests. It may use the connection that
+	// the info came by, and wait for other nodes.
+	Vouch(ctx context.Context, connection redis.Cmdable, info Info)
+	// Settle waits until it is known which nodes may vote. It reports whether the node has to store
+	// something before it can.
+	Settle() bool
+	// Failed says that the node's info, or a reply, could not be had.
+	Failed()
+	// Stepped says that the node's clock has moved against this machine's since a reading.
+	Stepped(step Span, since clock.Instant)
+	// NextAddress makes the next connection go to another address of the node, if it has one. It
+	// reports whether that may help.
+	NextAddress() bool
+}
+
+// infoReader is what the queue's goroutine remembers of reading the info.
+type infoReader struct {
+	at        clock.Instant // when it was read last
+	stale     bool          // the server has said that it has another meta key
+	busy      bool          // it is being read, so that a new connection need not read it
+	viaClient bool          // scripts may not call INFO
+
+	serverID string              // of the server that answered last
+	clocks   map[string]*reading // by server id: the last one of other servers at the node's addresses
+}
+
+// AskInfo makes the node's info be read again, at once.
+func (n *Node) AskInfo() {
+	n.infoAsked.Store(true)
+	n.Send(Ping())
+}
+
+// onConnect reads the node's info on a new connection, before anything else is sent there.
+func (n *Node) onConnect(ctx context.Context, conn *redis.Conn) error {
+	if n.cfg.Plain || n.reader.busy {
+		n.openedAt.Store(int64(clock.Now().Mono()))
+		return nil
+	}
+	return n.refreshInfo(ctx, conn)
+}
+
+// checkInfo makes sure that the node's standing is fit for the next requests. If due is true, the
+// info is old, and is to be read in the same pipeline. checkInfo reads it before them if
+//   - it is not known, or the node has something to store;
+//   - it is old, and the node either did not grant or forbids INFO in scripts.
+func (n *Node) checkInfo() (due bool, failed *Error) {
+	r, s := &n.reader, n.Standing()
+	old := n.infoAsked.Swap(false) || n.clock.exchangeBegan.Sub(r.at) >= InfoInterval
+	grants := s.NotGranting() == nil
+	unknown := r.stale || s.Meta == "" || r.at == clock.Instant{}
+	toStore := grants && s.Update.Nodes != "" || s.Update.Unsaved != ""
+	if !unknown && !toStore && !(old && (!grants || r.viaClient)) {
+		return old, nil
+	}
+	r.busy = true
+	err := n.refreshInfo(n.ctx, n.queueClient)
+	// A process that tries only once must not leave that to its next request.
+	if err == nil && n.seat.Settle() {
+		err = n.refreshInfo(n.ctx, n.queueClient)
+	}
+	r.busy = false
+	if err != nil {
+		failed = Explain(err, n.cfg.Timeout)
+		if !failed.Unavailable { // otherwise sendBatch tells, unless a new connection helps
+			n.seat.Failed()
+		}
+		return false, failed
+	}
+	if n.Standing().IsWrongServer() && n.seat.NextAddress() {
+		HangUp(n.ctx, n.queueClient)
+		HangUp(n.ctx, n.client)
+	}
+	n.clock.exchangeBegan = clock.Now()
+	return false, nil
+}
+
+// refreshInfo reads the node's info.
+func (n *Node) refreshInfo(ctx context.Context, client redis.Cmdable) error {
+	n.clock.exchangeBegan = clock.Now()
+	settings, update := n.question()
+	info, err := readInfo(ctx, client, settings, update, n.reader.viaClient)
+	if err != nil {
+		return Explain(err, n.cfg.Timeout)
+	}
+	n.heard(info)
+	n.openedAt.Store(math.MaxInt64) // not open yet: Vouch may take round trips
+	n.seat.Vouch(ctx, client, info)
+	n.openedAt.Store(int64(clock.Now().Mono()))
+	return nil
+}
+
+// question returns the arguments of the script that reads the info.
+func (n *Node) question() (Settings, Update) {
+	settings, update := n.seat.Question()
+	update.Process = n.cfg.Process
+	update.Name = n.cfg.Name
+	return settings, update
+}
+
+// heard passes the node's info on.
+func (n *Node) heard(info Info) {
+	r, sent := &n.reader, n.clock.exchangeBegan
+	// The clock of another server is compared with its own last reading.
+	if r.at != (clock.Instant{}) && info.ID != r.serverID {
+		r.clocks[r.serverID] = n.clock.last.Load()
+		n.clock.last.Store(cmp.Or(r.clocks[info.ID], newReading(info.Clock, sent, clock.Now())))
+	}
+	n.clock.observe(info.Clock)
+	r.at = sent
+	r.stale = false
+	r.viaClient = info.viaClient
+	r.serverID = info.ID
+	n.seat.Heard(info, sent)
+}
+
+// HangUp closes the connection of a client of [Connect]. It opens the next one.
+func HangUp(ctx context.Context, client *redis.Client) {
+	_ = client.Do(ctx, "QUIT")
+	_ = client.Ping(ctx) // notices that the connection is closed
+}

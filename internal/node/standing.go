@@ -1,0 +1,97 @@
+package node
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// Standing is the one answer to whether a node may vote: with which list, from when on, and if not,
+// why not. Package members makes it, whenever it learns something new. It does not change.
+//
+// Requests carry its Meta, and the server refuses them if it has another one. So a vote always comes
+// from the server, and the data, that the Standing is about.
+type Standing struct {
+	Meta   string        // the value of the node's meta key; empty: none is known
+	List   int64         // the number of its list of nodes; 0: it has none
+	MaxTTL time.Duration // in its meta key
+
+	// Excluded is why the server is no node for this client, or nil.
+	Excluded *Error
+	// NoWrites is why the server refuses what a grant does, as with a full memory, or nil.
+	NoWrites *Error
+	// Steady is when it may grant again after a step of its clock.
+	Steady clock.Instant
+	// WaitBegan and Ready are its last restart wait, by its own clock. Then the server itself refuses
+	// new locks, and still gives a key back to its holder (R6).
+	WaitBegan, Ready time.Time
+
+	Update Update // what it has to store
+}
+
+// Standing returns whether the node may vote now.
+func (n *Node) Standing() *Standing { return n.standing.Load() }
+
+// Publish replaces the node's standing.
+func (n *Node) Publish(s *Standing) { n.standing.Store(s) }
+
+// NotGranting returns why this client does not count new grants of the node, or nil. A restart wait
+// is none of these reasons.
+func (s *Standing) NotGranting() *Error { return cmp.Or(s.Excluded, s.NoWrites, s.Stepped()) }
+
+// Stepped returns an error while the node must not grant because its clock has stepped.
+func (s *Standing) Stepped() *Error {
+	if s.Steady == (clock.Instant{}) {
+		return nil
+	}
+	if left := s.Steady.Mono() - clock.Now().Mono(); left > 0 { // the wall clock may be set back
+		return &Error{Code: WrongClock, Text: fmt.Sprintf("its clock has stepped: grants locks again in %v", left.Round(time.Second))}
+	}
+	return nil
+}
+
+// Refusal returns why the node refuses this client, or nil: it has other settings, belongs to another
+// deployment, or is not in the list. A new node does not refuse: it only has to wait.
+func (s *Standing) Refusal() *Error {
+	if s.Excluded == nil || s.Excluded.Code == Waits {
+		return nil
+	}
+	return s.Excluded
+}
+
+// IsWrongServer reports whether the node's address leads to a server that counts as another node, or
+// to several.
+func (s *Standing) IsWrongServer() bool { return s.Excluded != nil && s.Excluded.Code == WrongServer }
+
+// refuses returns why the node's yes to a request does not count, or nil. A holder needs less than a
+// newcomer, and every node accepts releases.
+func (s *Standing) refuses(r *Request) *Error {
+	var why *Error
+	switch {
+	case r.Op == protocol.Grant && !r.resume:
+		why = s.NotGranting()
+	case r.Op == protocol.Grant || s.IsWrongServer():
+		why = s.Excluded
+	}
+	if why != nil || r.Op == protocol.Release || r.Op == read {
+		return why
+	}
+	// The request may be from before the client knew the list, or that MaxTTL is shorter (R10).
+	tooLong := r.script == &grantScript && !r.held && r.ttl > s.MaxTTL
+	if r.List != s.List || tooLong {
+		return ErrMoved
+	}
+	return nil
+}
+
+// waitError returns the error of a node whose restart wait is not over when its clock shows that
+// time, or nil.
+func (s *Standing) waitError(shown time.Time) *Error {
+	if s.Meta == "" || shown.IsZero() || !shown.Before(s.Ready) {
+		return nil
+	}
+	return WaitError(s.Ready.Sub(shown), s.List != 0)
+}

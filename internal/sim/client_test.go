@@ -101,8 +101,8 @@ func (c *client) lock(ctx context.Context, p *process) {
 	}
 	// Connections that open late have a time of their own, and the nodes are asked again when votes
 	// are split.
-	if took := c.now() - a.Called; !a.Wait && a.Limit == 0 && took > 10*timeout {
-		c.broken("a call that does not wait took %v with a NodeTimeout of %v", took, timeout)
+	if took := c.now() - a.Called; !a.Wait && a.Limit == 0 && took > 10*p.cfg.NodeTimeout {
+		c.broken("a call that does not wait took %v with a NodeTimeout of %v", took, p.cfg.NodeTimeout)
 	}
 	switch {
 	case lease != nil:
@@ -140,7 +140,7 @@ func (c *client) refused(ctx context.Context, a *history.Attempt, err error) {
 		c.broken("an error matches one sentinel: %v matches %d", err, kinds)
 	case over && ctx.Err() == nil:
 		c.broken("the context goes on, and the error says %v", err)
-	case a.Wait && ctx.Err() == nil && !errors.Is(err, redlock.ErrClosed):
+	case a.Wait && ctx.Err() == nil && !errors.Is(err, redlock.ErrClosed) && !c.anew.Load():
 		c.broken("a call gave up waiting before its context ended: %v", err)
 	}
 }
@@ -188,7 +188,7 @@ func (c *client) majority(lease *redlock.Lease) {
 				holders++
 			}
 		}
-		if !c.forgets && !c.forces && !c.moves && 2*holders <= len(c.nodes) && lease.Err() == nil {
+		if c.keepsKeys() && 2*holders <= len(c.nodes) && lease.Err() == nil {
 			c.broken("a majority holds the key until the window ends: %d of %d nodes hold %s, with %v left",
 				holders, len(c.nodes), key, lease.Left())
 		}
@@ -219,8 +219,8 @@ func (c *client) unlock(p *process, lease *redlock.Lease) {
 	}
 	began := time.Now()
 	err := lease.Unlock(ctx)
-	if took := time.Since(began); took > timeout {
-		c.broken("Unlock took %v with a NodeTimeout of %v", took, timeout)
+	if took := time.Since(began); took > p.cfg.NodeTimeout {
+		c.broken("Unlock took %v with a NodeTimeout of %v", took, p.cfg.NodeTimeout)
 	}
 	if err != nil && !errors.Is(err, redlock.ErrLost) && !errors.Is(err, redlock.ErrNoQuorum) && !p.closed.Load() {
 		c.broken("Unlock: %v", err)
@@ -228,38 +228,6 @@ func (c *client) unlock(p *process, lease *redlock.Lease) {
 	if lease.Err() == nil {
 		c.broken("a lease is held after Unlock")
 	}
-}
-
-// passOn detaches the lease, and lets two processes resume it at the same time: at most one may get
-// it.
-func (c *client) passOn(before *history.Attempt, lease *redlock.Lease) {
-	ticket, err := lease.Detach(context.Background())
-	if lease.Err() == nil {
-		c.broken("a lease is held after Detach")
-	}
-	if err != nil {
-		return
-	}
-	pause(context.Background(), exponential(c.r, 100*time.Millisecond))
-	done := make(chan struct{})
-	resume := func(p *process, hold func(a *history.Attempt, lease *redlock.Lease)) {
-		a := history.Attempt{Client: c.id, Process: p.id, Keys: before.Keys, Limit: before.Limit, Called: c.now()}
-		lease, err := p.locker.Resume(context.Background(), ticket)
-		if a.Return(c.now(), lease, err) {
-			hold(&a, lease)
-			a.End(c.now(), lease)
-			_ = lease.Unlock(context.Background())
-		}
-		c.history.Add(a)
-	}
-	second := c.processes[c.r.IntN(len(c.processes))].Load()
-	go func() {
-		defer close(done)
-		resume(second, func(*history.Attempt, *redlock.Lease) { time.Sleep(time.Millisecond) })
-	}()
-	p := c.process.Load()
-	resume(p, func(a *history.Attempt, lease *redlock.Lease) { c.hold(p, a, lease, p.cfg.TTL) })
-	<-done
 }
 
 // lead campaigns, and leads for a while.

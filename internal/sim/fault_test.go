@@ -409,7 +409,7 @@ func (w *world) change(ctx context.Context, r *rand.Rand) error {
 
 // without returns all nodes but these.
 func (w *world) without(these []*memory.Node) []*memory.Node {
-	return slices.DeleteFunc(slices.Clone(w.nodes), func(n *memory.Node) bool { return slices.Contains(these, n) })
+	return except(w.nodes, these)
 }
 
 // stopOthers stops the nodes that are none any more, as an operator does after a change, and

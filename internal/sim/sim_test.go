@@ -14,6 +14,7 @@ import (
 	"os"
 	"runtime"
 	"runtime/debug"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -30,6 +31,10 @@ var (
 
 func TestMain(m *testing.M) {
 	inherited.Reset()
+	flag.Parse()
+	if *seed == 0 {
+		*seed = rand.Uint64N(1 << 32)
+	}
 	logging.Disable() // go-redis reports every refused connection on stderr
 	slog.SetDefault(slog.New(slog.DiscardHandler))
 	runtime.GOMAXPROCS(1) // a bubble has little to do at once: more cores cost more
@@ -40,9 +45,6 @@ func TestMain(m *testing.M) {
 // The library keeps its promises whatever happens to nodes, network and clocks, within the
 // assumptions of the protocol.
 func TestSim(t *testing.T) {
-	if *seed == 0 {
-		*seed = rand.Uint64N(1 << 32)
-	}
 	var total tally
 	began := time.Now()
 	for s := *seed; s < *seed+uint64(*seeds); s++ {
@@ -74,11 +76,40 @@ func TestSim(t *testing.T) {
 	}
 }
 
+// The library keeps its promises while an operator goes through the procedures of
+// docs/operations.md in any order, each of which is followed by a fault that it allows.
+func TestProcedures(t *testing.T) {
+	var total tally
+	began := time.Now()
+	for n := *seed; n < *seed+uint64(*seeds); n++ {
+		t.Run(fmt.Sprint("seed ", n), func(t *testing.T) {
+			var s *site
+			synctest.Test(t, func(t *testing.T) {
+				s = newSite(t, n)
+				s.run()
+			})
+			total.add(&s.tally)
+			for _, problem := range s.tally.problems {
+				t.Error(problem)
+			}
+			if t.Failed() {
+				t.Logf("what has happened:\n%s", strings.Join(s.steps, "\n"))
+				t.Logf("again: go test ./internal/sim -run TestProcedures -seeds 1 -seed %d", n)
+			}
+		})
+	}
+	t.Logf("%d worlds from seed %d, %.1f simulated hours in %v: %d locks, %d tickets and jobs, %d faults, %d changes of the list, %d promises broken",
+		*seeds, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.longKeys, total.faults, total.changes, len(total.problems))
+	if total.locks == 0 || total.faults == 0 || *seeds > 3 && (total.longKeys == 0 || total.changes == 0) {
+		t.Error("the test shows too little")
+	}
+}
+
 // tally is what happened in a world, or in all of them.
 type tally struct {
-	simulated                                             time.Duration
-	locks, refusals, lost, faults, forced, changes, terms int
-	problems                                              []string
+	simulated                                                       time.Duration
+	locks, refusals, lost, faults, forced, changes, terms, longKeys int
+	problems                                                        []string
 }
 
 func (t *tally) add(o *tally) {
@@ -89,6 +120,7 @@ func (t *tally) add(o *tally) {
 	t.faults += o.faults
 	t.forced += o.forced
 	t.changes += o.changes
+	t.longKeys += o.longKeys
 	t.problems = append(t.problems, o.problems...)
 }
 

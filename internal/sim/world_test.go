@@ -51,14 +51,16 @@ type world struct {
 	ahead   time.Duration               // of the nodes' clocks over those of the clients
 	clients []*client
 	calm    atomic.Bool   // no faults: clients have time
+	anew    atomic.Bool   // the nodes have lost their list, and may refuse clients until they have it again
 	gap     time.Duration // between two faults of a node, on average
 	// processes can be replaced at any time.
 	processes []*atomic.Pointer[process]
 
 	mu     sync.Mutex
-	tally  tally // guarded by mu
-	excuse bool  // guarded by mu; keys may be left until they expire
-	job    *job  // guarded by mu; the last one
+	tally  tally    // guarded by mu
+	steps  []string // guarded by mu; what has happened, for whoever looks for the cause of a failure
+	excuse bool     // guarded by mu; keys may be left until they expire
+	job    *job     // guarded by mu; the last one
 	// given are the nodes whose addresses a new process gets: those of the last change.
 	given []*memory.Node // guarded by mu
 	begun []*memory.Node // the same when the storm began
@@ -107,6 +109,9 @@ func newWorld(t *testing.T, seed uint64) *world {
 // random returns a source of its own for each purpose, so that a new draw in one changes no other.
 func (w *world) random(purpose uint64) *rand.Rand { return rand.New(rand.NewPCG(w.seed, purpose)) }
 
+// keepsKeys reports whether a key stays on a node until it expires or its holder releases it.
+func (w *world) keepsKeys() bool { return !w.forgets && !w.forces && !w.moves }
+
 func (w *world) now() time.Duration { return time.Since(w.start) }
 
 // process is a locker with network links of its own.
@@ -114,11 +119,18 @@ type process struct {
 	*world
 	id        int
 	cfg       redlock.Config
+	addrs     []*memory.Node              // the nodes whose addresses it was given
 	links     []*memory.Link              // by the names of nodes
 	wrong     atomic.Pointer[memory.Link] // that of a name which leads to another member
 	locker    *redlock.Locker
 	semaphore *redlock.Semaphore
 	closed    atomic.Bool
+	replaced  context.Context // ends when another process has taken its place
+	replace   context.CancelFunc
+}
+
+func (p *process) String() string {
+	return fmt.Sprintf("process %d (%s, MaxTTL %v, TTL %v, NodeTimeout %v)", p.id, names(p.addrs), p.cfg.MaxTTL, p.cfg.TTL, p.cfg.NodeTimeout)
 }
 
 // draw returns the first process of that number.
@@ -133,8 +145,21 @@ func (w *world) draw(id int, r *rand.Rand) *process {
 	return w.open(id, cfg, r)
 }
 
+// list returns the nodes of the last change.
+func (w *world) list() []*memory.Node {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.given
+}
+
+// open starts a process with the addresses of all nodes.
 func (w *world) open(id int, cfg redlock.Config, r *rand.Rand) *process {
-	p := &process{world: w, id: id, cfg: cfg}
+	return w.openAt(w.list(), id, cfg, r)
+}
+
+func (w *world) openAt(addrs []*memory.Node, id int, cfg redlock.Config, r *rand.Rand) *process {
+	p := &process{world: w, id: id, cfg: cfg, addrs: addrs}
+	p.replaced, p.replace = context.WithCancel(context.Background())
 	for range w.nodes {
 		link := &memory.Link{}
 		link.Slow(exponential(r, time.Millisecond), 0)
@@ -148,10 +173,8 @@ func (w *world) open(id int, cfg redlock.Config, r *rand.Rand) *process {
 // options returns how the process reaches the nodes that it was given. By their Dialer it also
 // reaches the others.
 func (p *process) options() (to []*redis.Options) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	other := p.given[0]
-	for _, n := range p.given {
+	other := p.addrs[0]
+	for _, n := range p.addrs {
 		to = append(to, &redis.Options{Addr: p.nameOf(n), MaxRetries: -1, DialerRetries: 1, ContextTimeoutEnabled: true, PoolSize: 1000, PipelinePoolSize: -1,
 			Dialer: func(ctx context.Context, network, addr string) (net.Conn, error) {
 				i := slices.IndexFunc(p.nodes, func(n *memory.Node) bool { return n.Name == addr || n.Name == "1"+addr })
@@ -188,8 +211,8 @@ func (p *process) close() error {
 	p.closed.Store(true)
 	began := time.Now()
 	err := p.locker.Close()
-	if took := time.Since(began); took > 6*timeout {
-		p.broken("Close took %v with a NodeTimeout of %v", took, timeout)
+	if took := time.Since(began); took > 6*p.cfg.NodeTimeout {
+		p.broken("Close took %v with a NodeTimeout of %v", took, p.cfg.NodeTimeout)
 	}
 	return err
 }
@@ -312,6 +335,20 @@ func (w *world) broken(format string, args ...any) {
 	if len(w.tally.problems) < 20 {
 		w.tally.problems = append(w.tally.problems, fmt.Sprintf("%.3fs: ", w.now().Seconds())+fmt.Sprintf(format, args...))
 	}
+}
+
+// failed reports whether a promise was broken.
+func (w *world) failed() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return len(w.tally.problems) > 0
+}
+
+// note records a step.
+func (w *world) note(format string, args ...any) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.steps = append(w.steps, fmt.Sprintf("%.3fs: ", w.now().Seconds())+fmt.Sprintf(format, args...))
 }
 
 func (w *world) count(n *int) {

@@ -1,0 +1,30 @@
+// Detach locks the key "report" on the nodes in its arguments, and prints a ticket for it. The
+// script record compiles it with an earlier revision, whose command may not make tickets.
+package main
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"os"
+
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+func main() {
+	ctx := context.Background()
+	locker, err := redlock.Dial(os.Args[1:], redlock.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer locker.Close()
+	lease, err := locker.Lock(ctx, "report")
+	if err != nil {
+		log.Fatal(err)
+	}
+	ticket, err := lease.Detach(ctx)
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(ticket)
+}

@@ -1,13 +1,10 @@
 package testbed
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net"
-	"os"
-	"os/exec"
 	"slices"
 	"strconv"
 	"strings"
@@ -33,10 +30,10 @@ type Existing struct {
 
 // Attach returns nodes that run already, so that they can be faulted. It never deletes their data.
 func Attach(ctx context.Context, nodes Existing) (_ *Bed, err error) {
-	c := &Bed{}
+	b := &Bed{}
 	defer func() {
 		if err != nil {
-			err = errors.Join(err, c.Close())
+			err = errors.Join(err, b.Close())
 		}
 	}()
 	known, err := access.Options(nodes.Addrs, nil)
@@ -45,7 +42,14 @@ func Attach(ctx context.Context, nodes Existing) (_ *Bed, err error) {
 	}
 	taken := map[string]bool{} // ids of containers
 	for i, options := range known {
-		n := &Node{index: i, addr: node.Addr(options), url: nodes.Addrs[i], options: options, foreign: true, backend: &commands{nodes: nodes, number: i + 1, addr: options.Addr}}
+		n := &Node{
+			index:   i,
+			addr:    node.Addr(options),
+			url:     nodes.Addrs[i],
+			options: options,
+			foreign: true,
+			backend: &commands{nodes: nodes, number: i + 1, addr: options.Addr},
+		}
 		if nodes.Label != "" {
 			if n.backend, err = labelled(ctx, nodes.Label, options.Addr, taken); err != nil {
 				return nil, fmt.Errorf("node %d: %w", i+1, err)
@@ -56,19 +60,21 @@ func Attach(ctx context.Context, nodes Existing) (_ *Bed, err error) {
 				return nil, fmt.Errorf("put a proxy in front of node %d: %w", i+1, err)
 			}
 		}
-		c.nodes = append(c.nodes, n)
+		b.nodes = append(b.nodes, n)
 	}
-	return c, nil
+	return b, nil
 }
 
 // Complete returns an error if a user has given other addresses than those of the nodes that
 // clients use: no fault would hit the others, and keys would stay there.
-func (c *Bed) Complete(used redlock.Health) error {
+func (b *Bed) Complete(used redlock.Health) error {
 	var addrs []string
 	for _, n := range used.Nodes {
 		addrs = append(addrs, n.Addr)
 	}
-	if c.Kind() != "" || slices.EqualFunc(c.nodes, addrs, func(n *Node, addr string) bool { return n.addr == addr }) {
+	attached := b.Kind() == ""
+	same := slices.EqualFunc(b.nodes, addrs, func(n *Node, addr string) bool { return n.addr == addr })
+	if !attached || same {
 		return nil
 	}
 	return fmt.Errorf("the given addresses are not those of all nodes: give %s", strings.Join(addrs, ","))
@@ -108,44 +114,3 @@ func labelled(ctx context.Context, label, addr string, taken map[string]bool) (*
 	}
 	return &container{pool: pool, id: found[0]}, nil
 }
-
-// commands is a node that the user's commands kill and start.
-type commands struct {
-	nodes  Existing
-	number int
-	addr   string
-}
-
-func (c *commands) kill(ctx context.Context) error { return c.run(ctx, c.nodes.KillCommand) }
-
-func (c *commands) start(ctx context.Context, _ Data) error {
-	return c.run(ctx, c.nodes.StartCommand)
-}
-
-// run runs a command and kills it, with all that it started, when ctx ends. The output goes to a
-// file, because a server that the command leaves running may go on writing: cmd.Run would wait for
-// the end of a pipe.
-func (c *commands) run(ctx context.Context, command string) error {
-	output, err := os.CreateTemp("", "quorumlock-command-")
-	if err != nil {
-		return err
-	}
-	defer os.Remove(output.Name())
-	defer output.Close()
-	host, port, _ := net.SplitHostPort(c.addr)
-	cmd := exec.CommandContext(ctx, "sh", "-c", command)
-	bind(cmd)
-	cmd.Cancel = func() error { return killGroup(cmd) }
-	cmd.Env = append(os.Environ(), "REDLOCK_NODE="+strconv.Itoa(c.number), "REDLOCK_ADDR="+c.addr, "REDLOCK_HOST="+host, "REDLOCK_PORT="+port)
-	cmd.Stdout, cmd.Stderr = output, output
-	if err := cmd.Run(); err != nil {
-		text, _ := os.ReadFile(output.Name())
-		return fmt.Errorf("your command: %w: %s", cmp.Or(context.Cause(ctx), err), lastLine(string(text)))
-	}
-	return nil
-}
-
-func (c *commands) pause(context.Context) error         { return ErrUnsupported }
-func (c *commands) resume(context.Context) error        { return ErrUnsupported }
-func (c *commands) log(context.Context) (string, error) { return "", nil }
-func (c *commands) remove() error                       { return nil }

@@ -10,7 +10,6 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/ory/dockertest/v3"
 	"github.com/ory/dockertest/v3/docker"
 )
 
@@ -53,6 +52,19 @@ func abandoned(dir string) bool {
 	return syscall.Flock(fd, syscall.LOCK_EX|syscall.LOCK_NB) == nil
 }
 
+// abandonedContainer reports whether a process of this machine has made a container, and has ended.
+func abandonedContainer(c docker.APIContainers) bool {
+	host, dir, _ := strings.Cut(c.Labels[label], ":")
+	here, _ := os.Hostname()
+	if host != here || !abandoned(dir) {
+		return false
+	}
+	if _, err := os.Stat(dir); err != nil { // its process may have another /tmp, and run for a day
+		return time.Since(time.Unix(c.Created, 0)) >= 25*time.Hour
+	}
+	return true
+}
+
 // Clean removes the containers and directories of crashed runs and returns how many. Start calls
 // it.
 func Clean(ctx context.Context) (removed int, err error) {
@@ -64,13 +76,10 @@ func Clean(ctx context.Context) (removed int, err error) {
 		})
 	}
 	for _, c := range list {
-		host, dir, _ := strings.Cut(c.Labels[label], ":")
-		_, noDir := os.Stat(dir) // its process may have another /tmp, and run for a day
-		if here, _ := os.Hostname(); host != here || !abandoned(dir) || noDir != nil && time.Since(time.Unix(c.Created, 0)) < 25*time.Hour {
-			continue
+		if abandonedContainer(c) {
+			err = errors.Join(err, removeContainer(ctx, pool, c.ID))
+			removed++
 		}
-		err = errors.Join(err, removeContainer(ctx, pool, c.ID))
-		removed++
 	}
 	locks, _ := filepath.Glob(filepath.Join(os.TempDir(), "quorumlock-*", "lock"))
 	for _, name := range locks {
@@ -83,15 +92,4 @@ func Clean(ctx context.Context) (removed int, err error) {
 		err = fmt.Errorf("remove what crashed runs left: %w", err)
 	}
 	return removed, err
-}
-
-// removeContainer kills and removes a container. One that is gone, or being removed, is no error.
-func removeContainer(ctx context.Context, pool *dockertest.Pool, id string) error {
-	err := pool.Client.RemoveContainer(docker.RemoveContainerOptions{ID: id, Force: true, RemoveVolumes: true, Context: ctx})
-	var gone *docker.NoSuchContainer
-	var answer *docker.Error
-	if errors.As(err, &gone) || errors.As(err, &answer) && answer.Status == 409 {
-		return nil
-	}
-	return err
 }

@@ -77,7 +77,9 @@ func (c *Clock) change(do func()) error {
 	do()
 	c.seq += 2
 	number := binary.NativeEndian.AppendUint64
-	values := number(number(number(nil, uint64(c.base)), uint64(c.shown)), math.Float64bits(c.rate))
+	values := number(nil, uint64(c.base))
+	values = number(values, uint64(c.shown))
+	values = number(values, math.Float64bits(c.rate))
 	_, err1 := c.file.WriteAt(number(nil, c.seq-1), 0)
 	_, err2 := c.file.WriteAt(values, 8)
 	_, err3 := c.file.WriteAt(number(nil, c.seq), 0)

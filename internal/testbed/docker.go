@@ -44,7 +44,11 @@ func containers(ctx context.Context, spec Spec, dir string) (newBackend func(por
 	return func(port int) (backend, error) {
 		name := fmt.Sprintf("quorumlock-%d-%d", os.Getpid(), port)
 		return &container{pool: pool, id: name, run: &dockertest.RunOptions{
-			Name: name, Repository: repository, Tag: tag, Cmd: args, WorkingDir: "/data",
+			Name:         name,
+			Repository:   repository,
+			Tag:          tag,
+			Cmd:          args,
+			WorkingDir:   "/data",
 			Labels:       map[string]string{label: host + ":" + dir},
 			ExposedPorts: []string{string(redisPort)},
 			PortBindings: map[docker.Port][]docker.PortBinding{redisPort: {{HostIP: "127.0.0.1", HostPort: strconv.Itoa(port)}}},
@@ -101,6 +105,17 @@ func (c *container) remove() error {
 	ctx, cancel := detached(context.Background())
 	defer cancel()
 	return removeContainer(ctx, c.pool, c.id)
+}
+
+// removeContainer kills and removes a container. One that is gone, or being removed, is no error.
+func removeContainer(ctx context.Context, pool *dockertest.Pool, id string) error {
+	err := pool.Client.RemoveContainer(docker.RemoveContainerOptions{ID: id, Force: true, RemoveVolumes: true, Context: ctx})
+	var gone *docker.NoSuchContainer
+	var answer *docker.Error
+	if errors.As(err, &gone) || errors.As(err, &answer) && answer.Status == 409 {
+		return nil
+	}
+	return err
 }
 
 // engine connects to the Docker engine, which has two seconds to answer.

@@ -106,6 +106,28 @@ func (f Fault) MarshalText() ([]byte, error) { return []byte(f.String()), nil }
 
 // check reports what is wrong with a fault, whatever the nodes are.
 func (f Fault) check() error {
+	if err := f.checkValue(); err != nil {
+		return err
+	}
+	client := f.hitsClient()
+	slowed := f.Kind == Slow && f.Target == "client"
+	stopped := f.Value == "" && (f.Kind == Pause || f.Kind == Kill)
+	switch {
+	case client && !slowed && !stopped:
+		return errors.New("a client can only be paused, killed or slow")
+	case f.instant() && f.Length > 0:
+		return fmt.Errorf("%s:%s is over at once and has no length", f.Kind, f.Target)
+	case f.Every > 0 && !f.instant() && (f.Length == 0 || f.Length >= f.Every):
+		return errors.New("a repeated fault needs a length that is shorter than its repetition")
+	case client:
+		return nil
+	}
+	_, err := f.count(1)
+	return err
+}
+
+// checkValue returns an error unless the kind is known, and has the value that it needs.
+func (f Fault) checkValue() error {
 	switch f.Kind {
 	case Kill:
 		if f.Value != "" && f.Value != "empty" {
@@ -126,19 +148,7 @@ func (f Fault) check() error {
 	default:
 		return fmt.Errorf("unknown fault %q", f.Kind)
 	}
-	client, slow := f.hitsClient(), f.Kind == Slow && f.Target == "client"
-	switch {
-	case client && !slow && (f.Value != "" || f.Kind != Pause && f.Kind != Kill):
-		return errors.New("a client can only be paused, killed or slow")
-	case f.instant() && f.Length > 0:
-		return fmt.Errorf("%s:%s is over at once and has no length", f.Kind, f.Target)
-	case f.Every > 0 && !f.instant() && (f.Length == 0 || f.Length >= f.Every):
-		return errors.New("a repeated fault needs a length that is shorter than its repetition")
-	case client:
-		return nil
-	}
-	_, err := f.count(1)
-	return err
+	return nil
 }
 
 // Members returns the nodes that a fault of the kind Nodes makes the deployment's, counted from 0.

@@ -2,16 +2,13 @@ package testbed
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	_ "embed"
 	"fmt"
 	"io"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"runtime"
-	"strings"
 	"time"
 
 	"github.com/ory/dockertest/v3"
@@ -77,26 +74,12 @@ func buildImage(ctx context.Context, pool *dockertest.Pool, server string) error
 	defer os.RemoveAll(dir)
 	var archive, problems bytes.Buffer
 	cmd := exec.CommandContext(ctx, "sh", args...)
-	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, &archive, &problems
+	cmd.Dir = dir
+	cmd.Stdout, cmd.Stderr = &archive, &problems
 	if err := cmd.Run(); err != nil {
 		return fmt.Errorf("%w: %s", err, lastLine(problems.String()))
 	}
 	return pool.Client.ImportImage(docker.ImportImageOptions{
 		Repository: localImage, Source: "-", InputStream: &archive, OutputStream: io.Discard, Context: ctx,
 	})
-}
-
-// findRedis finds a program of Redis, also in sbin, which is often not in PATH.
-func findRedis(program string) (string, error) {
-	for _, dir := range []string{"", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin", "/opt/homebrew/bin"} {
-		if path, err := exec.LookPath(filepath.Join(dir, program)); err == nil {
-			return filepath.Abs(path)
-		}
-	}
-	return "", fmt.Errorf("%s is %w", program, ErrMissing)
-}
-
-func lastLine(out string) string {
-	lines := strings.Split(strings.TrimSpace(out), "\n")
-	return cmp.Or(lines[len(lines)-1], "no output")
 }

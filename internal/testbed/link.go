@@ -34,7 +34,7 @@ func (n *Node) putProxy() error {
 	if n.options.TLSConfig != nil || n.options.Network == "unix" {
 		return fmt.Errorf("%w: it takes plain TCP", ErrUnsupported)
 	}
-	port, err := freePort()
+	port, err := FreePort()
 	if err != nil {
 		return err
 	}

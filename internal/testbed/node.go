@@ -4,12 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
-	"net"
-	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -58,7 +54,7 @@ type backend interface {
 // startNode starts a new node. When another program takes its port first, it tries another port.
 func startNode(ctx context.Context, index int, spec Spec, newBackend func(port int) (backend, error)) (*Node, error) {
 	for try := 1; ; try++ {
-		port, err := freePort()
+		port, err := FreePort()
 		if err != nil {
 			return nil, err
 		}
@@ -67,10 +63,18 @@ func startNode(ctx context.Context, index int, spec Spec, newBackend func(port i
 			return nil, err
 		}
 		addr := localAddr(port)
-		n := &Node{Origin: addr, index: index, addr: addr, url: addr, options: &redis.Options{Addr: addr}, backend: b}
+		n := &Node{
+			Origin:  addr,
+			index:   index,
+			addr:    addr,
+			url:     addr,
+			options: &redis.Options{Addr: addr},
+			backend: b,
+		}
 		switch b := b.(type) {
 		case *process:
-			n.Dir, n.Clock = b.data(), b.clock
+			n.Dir = b.data()
+			n.Clock = b.clock
 		case memoryNode:
 			n.options.Dialer = b.Connect
 		}
@@ -127,9 +131,8 @@ func (n *Node) Start(ctx context.Context, data Data) error {
 		if err != nil {
 			return err
 		}
-		if late := poll(ctx, 20*time.Second, func() bool { err = n.ping(ctx); return err == nil }); late != nil {
-			err = fmt.Errorf("%w (last: %w)", late, err)
-		} else {
+		err = n.awaitAnswer(ctx)
+		if err == nil {
 			err = n.Link.setDown(false)
 		}
 		if err != nil && !n.foreign { // a user's node may take longer
@@ -139,6 +142,19 @@ func (n *Node) Start(ctx context.Context, data Data) error {
 		}
 		return err
 	})
+}
+
+// awaitAnswer waits until a node that was started answers.
+func (n *Node) awaitAnswer(ctx context.Context) error {
+	var last error
+	late := poll(ctx, 20*time.Second, func() bool {
+		last = n.ping(ctx)
+		return last == nil
+	})
+	if late != nil {
+		return fmt.Errorf("%w (last: %w)", late, last)
+	}
+	return nil
 }
 
 // Pause hangs a running node: its connections stay open, and it answers nothing.
@@ -187,8 +203,8 @@ func (n *Node) RemoveKeys(ctx context.Context, prefix string) (keys []string, er
 			return scan.Err()
 		}
 		_ = Sleep(ctx, protocol.ReservedFor+50*time.Millisecond) // what is only reserved expires
-		for _, key := range found {                              // a scan may return a key twice
-			removed, err := client.Del(ctx, key).Result()
+		for _, key := range found {
+			removed, err := client.Del(ctx, key).Result() // a scan may return a key twice
 			if err != nil {
 				return err
 			}
@@ -243,56 +259,4 @@ func (n *Node) close() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.explain("close", errors.Join(n.Link.remove(), n.backend.remove()))
-}
-
-// nextPort makes every port of this process a new one. Nothing holds the port of a dead node, so
-// ports come from below the range from which kernels choose ports of outgoing connections.
-var nextPort atomic.Uint32
-
-func init() { nextPort.Store(rand.Uint32N(1 << 20)) }
-
-// freePort returns a port on which no program listens.
-func freePort() (int, error) {
-	for range 200 {
-		port := 20000 + int(nextPort.Add(1)%12000)
-		if l, err := net.Listen("tcp", localAddr(port)); err == nil {
-			return port, l.Close()
-		}
-	}
-	return 0, errors.New("no free port between 20000 and 31999")
-}
-
-func localAddr(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(port)) }
-
-// retryPort repeats run for 3 s while its port is taken.
-func retryPort(ctx context.Context, run func() error) (err error) {
-	_ = poll(ctx, 3*time.Second, func() bool { err = run(); return !errors.Is(err, syscall.EADDRINUSE) })
-	return err
-}
-
-// poll calls done until it reports true. If ctx or the time is over before that, it returns why.
-func poll(ctx context.Context, limit time.Duration, done func() bool) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("not ready after %v", limit))
-	defer cancel()
-	for !done() {
-		if Sleep(ctx, 5*time.Millisecond) != nil {
-			return context.Cause(ctx)
-		}
-	}
-	return nil
-}
-
-// Sleep waits for d, or returns ctx's error when ctx ends first.
-func Sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(d):
-		return nil
-	}
-}
-
-// detached returns a context for cleaning up after ctx has ended.
-func detached(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(context.WithoutCancel(ctx), 30*time.Second)
 }

@@ -37,7 +37,8 @@ func processes(ctx context.Context, spec Spec, dir string) (newBackend func(port
 	return func(port int) (backend, error) {
 		number := strconv.Itoa(port)
 		p := &process{server: server, dir: filepath.Join(dir, number)}
-		p.args = append([]string{"--bind", "127.0.0.1", "--port", number, "--dir", p.data(), "--daemonize", "no"}, spec.serverArgs()...)
+		p.args = []string{"--bind", "127.0.0.1", "--port", number, "--dir", p.data(), "--daemonize", "no"}
+		p.args = append(p.args, spec.serverArgs()...)
 		err := os.Mkdir(p.dir, 0o700)
 		if err == nil && spec.Clocks {
 			p.clock, err = newClock(filepath.Join(p.dir, "clock"))
@@ -63,7 +64,8 @@ func (p *process) start(ctx context.Context, data Data) (err error) {
 	}
 	defer log.Close()
 	cmd := exec.Command(p.server, p.args...) // not with ctx: the node outlives this call
-	cmd.Dir, cmd.Stdout, cmd.Stderr = p.dir, log, log
+	cmd.Dir = p.dir
+	cmd.Stdout, cmd.Stderr = log, log
 	bind(cmd)
 	if p.clock != nil {
 		cmd.Env = append(os.Environ(), p.clock.env()...)
@@ -126,4 +128,14 @@ func (p *process) remove() error {
 		return p.clock.file.Close()
 	}
 	return nil
+}
+
+// findRedis finds a program of Redis, also in sbin, which is often not in PATH.
+func findRedis(program string) (string, error) {
+	for _, dir := range []string{"", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin", "/opt/homebrew/bin"} {
+		if path, err := exec.LookPath(filepath.Join(dir, program)); err == nil {
+			return filepath.Abs(path)
+		}
+	}
+	return "", fmt.Errorf("%s is %w", program, ErrMissing)
 }

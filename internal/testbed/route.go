@@ -23,9 +23,9 @@ type Route struct {
 }
 
 // Route returns how clients reach the nodes, also while their links have faults.
-func (c *Bed) Route() Route {
-	r := Route{Addrs: c.Addrs(), Names: map[string]string{}}
-	for _, n := range c.nodes {
+func (b *Bed) Route() Route {
+	r := Route{Addrs: b.Addrs(), Names: map[string]string{}}
+	for _, n := range b.nodes {
 		if n.foreign && n.Link != nil {
 			r.Names[n.Link.addr] = n.addr
 		}
@@ -61,14 +61,4 @@ func (r Route) Dial(link *memory.Link, cfg redlock.Config) (*redlock.Locker, err
 		defer clients[i].Close() // the locker takes only its options
 	}
 	return redlock.New(clients, cfg)
-}
-
-// Patiently calls do until it succeeds, up to five times: on a busy machine, a node that was just
-// started may answer late.
-func Patiently(ctx context.Context, do func(context.Context) error) error {
-	for try := 1; ; try++ {
-		if err := do(ctx); err == nil || try == 5 || ctx.Err() != nil {
-			return err
-		}
-	}
 }

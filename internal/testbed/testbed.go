@@ -10,9 +10,9 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"strings"
 	"sync"
 	"syscall"
+	"time"
 
 	"github.com/hashicorp/go-multierror"
 
@@ -25,45 +25,6 @@ var ErrUnsupported = errors.New("not supported by this node")
 // ErrMissing is matched by errors of Start when this machine lacks what the nodes need: a Docker
 // engine or redis-server.
 var ErrMissing = errors.New("missing on this machine")
-
-// Kind is what a node runs as.
-type Kind string
-
-const (
-	Docker   Kind = "docker"   // a container
-	Process  Kind = "process"  // a redis-server process, child of this one
-	Embedded Kind = "embedded" // miniredis in this process: no measure of speed
-)
-
-// Plural names nodes of this kind, for people.
-func (k Kind) Plural() string {
-	return map[Kind]string{Docker: "Redis containers", Process: "redis-server processes",
-		Embedded: "nodes in memory, which are slower than Redis", "": "running nodes"}[k]
-}
-
-// ParseKind reads the name of a kind, in any case.
-func ParseKind(s string) (Kind, error) {
-	switch k := Kind(strings.ToLower(strings.TrimSpace(s))); k {
-	case Docker, Process, Embedded:
-		return k, nil
-	}
-	return "", fmt.Errorf("unknown kind of node %q: want docker, process or embedded", s)
-}
-
-// Best returns the best kind that this machine can run with what it has. It tells logf why it
-// cannot run a better one.
-func Best(ctx context.Context, logf func(format string, args ...any)) Kind {
-	_, err := Image(ctx, false, logf)
-	if err == nil {
-		return Docker
-	}
-	logf("no docker nodes: %v", err)
-	if _, err := findRedis("redis-server"); err != nil {
-		logf("no process nodes: %v", err)
-		return Embedded
-	}
-	return Process
-}
 
 // Data says what a killed node still has when it starts again.
 type Data bool
@@ -88,6 +49,29 @@ type Spec struct {
 	Args []string
 }
 
+// forFaults returns the spec with all that its faults need.
+func (s Spec) forFaults() Spec {
+	for _, f := range s.Faults {
+		s.Proxied = s.Proxied || f.part() == "link"
+		s.Clocks = s.Clocks || f.part() == "clock"
+		for _, node := range f.Members() {
+			s.Nodes = max(s.Nodes, node+1)
+		}
+	}
+	return s
+}
+
+// serverArgs are the arguments of every redis-server.
+func (s Spec) serverArgs() []string {
+	ours := []string{
+		"--save", "",
+		"--maxmemory-policy", "noeviction",
+		"--appendonly", "yes",
+		"--appendfsync", "always",
+	}
+	return append(ours, s.Args...)
+}
+
 // Bed is a set of independent Redis nodes. It is safe for concurrent use.
 type Bed struct {
 	kind  Kind // "" when the nodes were running before
@@ -102,72 +86,61 @@ type Bed struct {
 // Start starts the nodes and returns when all of them answer. If one fails or ctx ends, none is
 // left. It first removes what crashed runs left behind.
 func Start(ctx context.Context, spec Spec) (*Bed, error) {
-	for _, f := range spec.Faults {
-		spec.Proxied = spec.Proxied || f.part() == "link"
-		spec.Clocks = spec.Clocks || f.part() == "clock"
-		for _, node := range f.Members() {
-			spec.Nodes = max(spec.Nodes, node+1)
-		}
-	}
+	spec = spec.forFaults()
 	if spec.Clocks && spec.Kind != Process {
 		return nil, fmt.Errorf("set clocks of %s nodes: %w: it takes process nodes", spec.Kind, ErrUnsupported)
 	}
-	c := &Bed{kind: spec.Kind, nodes: make([]*Node, spec.Nodes)}
-	newBackend, err := c.prepare(ctx, spec)
+	b := &Bed{kind: spec.Kind, nodes: make([]*Node, spec.Nodes)}
+	newBackend, err := b.prepare(ctx, spec)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("start %s nodes: %w", spec.Kind, err), c.Close())
+		return nil, errors.Join(fmt.Errorf("start %s nodes: %w", spec.Kind, err), b.Close())
 	}
 	starting, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	var all sync.WaitGroup
-	for i := range c.nodes {
+	for i := range b.nodes {
 		all.Go(func() {
 			var err error
-			if c.nodes[i], err = startNode(starting, i, spec, newBackend); err != nil {
+			if b.nodes[i], err = startNode(starting, i, spec, newBackend); err != nil {
 				fail(fmt.Errorf("start %s node %d of %d: %w", spec.Kind, i+1, spec.Nodes, err))
 			}
 		})
 	}
 	all.Wait()
 	if starting.Err() != nil {
-		return nil, errors.Join(context.Cause(starting), c.Close())
+		return nil, errors.Join(context.Cause(starting), b.Close())
 	}
-	return c, nil
+	return b, nil
 }
 
 // prepare returns what makes the nodes' backends.
-func (c *Bed) prepare(ctx context.Context, spec Spec) (newBackend func(port int) (backend, error), err error) {
+func (b *Bed) prepare(ctx context.Context, spec Spec) (newBackend func(port int) (backend, error), err error) {
 	if spec.Kind == Embedded {
 		return func(port int) (backend, error) { return memoryNode{memory.New(localAddr(port))}, nil }, nil
 	}
 	if _, err := Clean(ctx); err != nil {
 		return nil, err
 	}
-	if c.dir, c.lock, err = ownedDir(); err != nil {
+	if b.dir, b.lock, err = ownedDir(); err != nil {
 		return nil, err
 	}
 	if spec.Kind == Docker {
-		return containers(ctx, spec, c.dir)
+		return containers(ctx, spec, b.dir)
 	}
-	return processes(ctx, spec, c.dir)
-}
-
-// serverArgs are the arguments of every redis-server.
-func (s Spec) serverArgs() []string {
-	return append([]string{"--save", "", "--maxmemory-policy", "noeviction", "--appendonly", "yes", "--appendfsync", "always"}, s.Args...)
+	return processes(ctx, spec, b.dir)
 }
 
 // Kind is what the nodes run as; "" for attached nodes.
-func (c *Bed) Kind() Kind { return c.kind }
+func (b *Bed) Kind() Kind { return b.kind }
 
 // Nodes returns the nodes in order.
-func (c *Bed) Nodes() []*Node { return slices.Clone(c.nodes) }
+func (b *Bed) Nodes() []*Node { return slices.Clone(b.nodes) }
 
 // Addrs returns what redlock.Dial takes: host:port, or for attached nodes URLs, which may contain
 // passwords.
-func (c *Bed) Addrs() []string {
-	addrs := make([]string, len(c.nodes))
-	for i, n := range c.nodes {
+func (b *Bed) Addrs() []string {
+	addrs := make([]string, len(b.nodes))
+	for i, n := range b.nodes {
 		addrs[i] = n.url
 	}
 	return addrs
@@ -175,18 +148,29 @@ func (c *Bed) Addrs() []string {
 
 // Close removes the nodes and all that they left. Attached nodes go on running. Later calls return
 // the first one's error.
-func (c *Bed) Close() error {
-	c.closing.Do(func() {
+func (b *Bed) Close() error {
+	b.closing.Do(func() {
 		var all multierror.Group
-		for _, n := range c.nodes {
+		for _, n := range b.nodes {
 			if n != nil { // else it never started
 				all.Go(n.close)
 			}
 		}
-		c.closed = errors.Join(all.Wait().WrappedErrors()...)
-		if c.dir != "" {
-			c.closed = errors.Join(c.closed, os.RemoveAll(c.dir), syscall.Close(c.lock))
+		b.closed = errors.Join(all.Wait().WrappedErrors()...)
+		if b.dir != "" {
+			b.closed = errors.Join(b.closed, os.RemoveAll(b.dir), syscall.Close(b.lock))
 		}
 	})
-	return c.closed
+	return b.closed
+}
+
+// ProcessorTime is what the servers of Process nodes have used since their last start. It is known
+// after Close.
+func (b *Bed) ProcessorTime() (cpu time.Duration) {
+	for _, n := range b.nodes {
+		if p, ok := n.backend.(*process); ok {
+			cpu += p.cmd.ProcessState.UserTime() + p.cmd.ProcessState.SystemTime()
+		}
+	}
+	return cpu
 }

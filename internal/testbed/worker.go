@@ -16,30 +16,6 @@ import (
 	"time"
 )
 
-// Pipe carries JSON messages between a worker and the process that started it. A worker makes one
-// from os.Stdin and os.Stdout. Send is safe for concurrent use.
-type Pipe struct {
-	in  *json.Decoder
-	mu  sync.Mutex // held while a message is written
-	out *json.Encoder
-}
-
-// NewPipe returns a pipe that reads from in and writes to out.
-func NewPipe(in io.Reader, out io.Writer) *Pipe {
-	return &Pipe{in: json.NewDecoder(in), out: json.NewEncoder(out)}
-}
-
-// Send writes one message.
-func (p *Pipe) Send(message any) error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.out.Encode(message)
-}
-
-// Receive reads the next message. When the other side has ended, it returns io.EOF, or
-// io.ErrUnexpectedEOF in the middle of a message.
-func (p *Pipe) Receive(message any) error { return p.in.Decode(message) }
-
 // Worker is another process of this program, which does one task. It dies when this process does.
 //
 // A worker reads its task with Receive, sends messages, and finishes when Receive returns an error.
@@ -60,7 +36,8 @@ type Worker struct {
 func StartWorker(name string, cmd *exec.Cmd, task any) (*Worker, error) {
 	bind(cmd)
 	w := &Worker{Name: name, cmd: cmd, reap: sync.OnceFunc(func() { _ = cmd.Wait() })}
-	cmd.Stderr, cmd.WaitDelay = &w.stderr, time.Second
+	cmd.Stderr = &w.stderr
+	cmd.WaitDelay = time.Second
 	input, err1 := cmd.StdinPipe()
 	output, err2 := cmd.StdoutPipe()
 	err := errors.Join(err1, err2)
@@ -70,7 +47,8 @@ func StartWorker(name string, cmd *exec.Cmd, task any) (*Worker, error) {
 	if err != nil {
 		return nil, fmt.Errorf("start %s: %w", name, err)
 	}
-	w.input, w.Pipe = input, NewPipe(output, input)
+	w.input = input
+	w.Pipe = NewPipe(output, input)
 	_ = w.Send(task) // fails when it has ended already, and Wait tells why
 	return w, nil
 }
@@ -152,14 +130,6 @@ func (w *Worker) Suspend() error { return w.cmd.Process.Signal(syscall.SIGSTOP) 
 // Resume lets a suspended process go on, unless it was killed meanwhile.
 func (w *Worker) Resume() error {
 	if err := w.cmd.Process.Signal(syscall.SIGCONT); !errors.Is(err, os.ErrProcessDone) {
-		return err
-	}
-	return nil
-}
-
-// killGroup kills a process that was bound, and what it has started.
-func killGroup(cmd *exec.Cmd) error {
-	if err := syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL); !errors.Is(err, syscall.ESRCH) {
 		return err
 	}
 	return nil

@@ -1,0 +1,94 @@
+package testbed
+
+import (
+	"context"
+	"errors"
+	"strconv"
+	"time"
+
+	"github.com/hashicorp/go-multierror"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+)
+
+// action is what a fault does to one node or client. Instant faults have no undo.
+type action struct {
+	inject, undo func(ctx context.Context) error
+}
+
+// each calls do for all actions at once, with 30 s for all.
+func each(actions []action, do func(context.Context, action) error) error {
+	ctx, cancel := context.WithTimeoutCause(context.Background(), 30*time.Second, errors.New("not done after 30s"))
+	defer cancel()
+	var all multierror.Group
+	for _, a := range actions {
+		all.Go(func() error { return do(ctx, a) })
+	}
+	return errors.Join(all.Wait().WrappedErrors()...)
+}
+
+// nodeAction returns what a fault does to a node.
+func nodeAction(n *Node, f Fault) action {
+	duration, _ := time.ParseDuration(f.Value)
+	switch f.Kind {
+	case Kill:
+		data := Data(f.Value != "empty")
+		return action{
+			inject: n.Kill,
+			undo:   func(ctx context.Context) error { return n.Start(ctx, data) },
+		}
+	case Pause:
+		return action{inject: n.Pause, undo: n.Resume}
+	case Flush:
+		return action{inject: n.Flush}
+	case Cut:
+		return linkAction(n.Link, memory.Cut, 0)
+	case BlackHole:
+		return linkAction(n.Link, memory.BlackHole, 0)
+	case DropReplies:
+		return linkAction(n.Link, memory.DropReplies, 0)
+	case Slow:
+		return linkAction(n.Link, memory.Healthy, duration)
+	case ClockStep:
+		return action{
+			inject: func(context.Context) error { return n.Clock.Step(duration) },
+			undo:   func(context.Context) error { return n.Clock.Step(-duration) },
+		}
+	default: // ClockRate
+		rate, _ := strconv.ParseFloat(f.Value, 64)
+		return action{
+			inject: func(context.Context) error { return n.Clock.Rate(rate) },
+			undo:   func(context.Context) error { return n.Clock.Rate(1) },
+		}
+	}
+}
+
+func linkAction(link *Link, fault memory.Fault, delay time.Duration) action {
+	return action{
+		inject: func(context.Context) error { return link.Set(fault, delay) },
+		undo:   func(context.Context) error { return link.Set(memory.Healthy, 0) },
+	}
+}
+
+// workerAction returns what a fault does to a worker. One that can be slow receives by how much, as
+// a time.Duration.
+func workerAction(w *Worker, f Fault) action {
+	switch f.Kind {
+	case Kill:
+		return action{inject: func(context.Context) error { return w.Kill() }}
+	case Slow:
+		delay, _ := time.ParseDuration(f.Value)
+		return action{
+			inject: func(context.Context) error { return w.Send(delay) },
+			undo: func(context.Context) error {
+				_ = w.Send(time.Duration(0)) // fails after Stop
+				return nil
+			},
+		}
+	default: // Pause
+		return action{
+			inject: func(context.Context) error { return w.Suspend() },
+			undo:   func(context.Context) error { return w.Resume() },
+		}
+	}
+}

@@ -1,0 +1,136 @@
+package testbed
+
+import (
+	"cmp"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// Plan says which nodes each fault hits, and when, in a run of the given length. The same seed
+// gives the same plan. The error says which fault these nodes do not support.
+//
+// A node has at most one fault at a time of its server, of its link and of its clock. A repetition
+// is left out when its nodes are not free then, or when it would not be over by the end of the run.
+// A fault hits nodes that are the deployment's then, unless its target is #N.
+func (b *Bed) Plan(faults []Fault, length time.Duration, seed uint64) ([]Injection, error) {
+	plan, err := schedule(faults, length)
+	if err != nil {
+		return nil, err
+	}
+	random := rand.New(rand.NewPCG(seed, 0))
+	possible := plan[:0]
+	members := make([]int, len(b.nodes))
+	for n := range members {
+		members[n] = n
+	}
+	for _, i := range plan {
+		if i.Fault.Kind == Nodes {
+			members = i.Fault.Members()
+		}
+		err := b.choose(&i, members, random, possible)
+		if err == nil {
+			possible = append(possible, i)
+		} else if i.From == i.Fault.Start {
+			return nil, fmt.Errorf("fault %s: %w", i.Fault, err)
+		}
+	}
+	return possible, nil
+}
+
+// schedule returns the injections of a run in the order of their times, without their nodes.
+func schedule(faults []Fault, length time.Duration) ([]Injection, error) {
+	var plan []Injection
+	for _, f := range faults {
+		if f.Start >= length {
+			return nil, fmt.Errorf("fault %s: the run is over after %v", f, length)
+		}
+		for from := f.Start; from < length; from += cmp.Or(f.Every, length) {
+			i := Injection{Fault: f, From: from, Until: from + f.Length}
+			if f.Length == 0 && !f.instant() {
+				i.Until = length
+			}
+			if from > f.Start && i.Until > length {
+				break
+			}
+			plan = append(plan, i)
+		}
+	}
+	slices.SortStableFunc(plan, func(x, y Injection) int { return cmp.Compare(x.From, y.From) })
+	return plan, nil
+}
+
+// choose chooses the nodes of one injection among the deployment's members. earlier are the
+// injections that have theirs.
+func (b *Bed) choose(i *Injection, members []int, random *rand.Rand, earlier []Injection) error {
+	f := i.Fault
+	if f.hitsClient() {
+		return nil
+	}
+	count, err := f.count(len(members))
+	if err != nil {
+		return err
+	}
+	candidates := i.candidates(members, random)
+	if slices.Max(candidates) >= len(b.nodes) {
+		return fmt.Errorf("there are nodes #1 to #%d", len(b.nodes))
+	}
+	free := slices.DeleteFunc(candidates, func(node int) bool {
+		return slices.ContainsFunc(earlier, func(e Injection) bool {
+			return e.Until >= i.From && e.Fault.part() == f.part() && slices.Contains(e.Nodes, node)
+		})
+	})
+	i.Nodes = slices.Sorted(slices.Values(free[:min(count, len(free))]))
+	if count == 0 || len(i.Nodes) < count {
+		return fmt.Errorf("at %v it needs %d of %d nodes that have no such fault, and there are %d", i.From, max(1, count), len(members), len(i.Nodes))
+	}
+	for _, node := range i.Nodes {
+		if err := b.nodes[node].supports(f); err != nil {
+			return fmt.Errorf("node %d: %w", node+1, err)
+		}
+	}
+	return nil
+}
+
+// candidates returns the nodes that an injection may hit, in the order in which it takes them.
+func (i Injection) candidates(members []int, random *rand.Rand) []int {
+	// Every injection draws, so that the target of one does not change the nodes of the others.
+	shuffled := slices.Clone(members)
+	random.Shuffle(len(shuffled), func(x, y int) { shuffled[x], shuffled[y] = shuffled[y], shuffled[x] })
+	f := i.Fault
+	if number, certain := strings.CutPrefix(f.Target, "#"); certain {
+		n, _ := strconv.Atoi(number)
+		return []int{n - 1}
+	}
+	if f.Target == "next" {
+		repetition := int((i.From - f.Start) / max(f.Every, 1))
+		return []int{members[repetition%len(members)]}
+	}
+	return shuffled
+}
+
+// supports returns why a node cannot have a fault, or nil.
+func (n *Node) supports(f Fault) error {
+	switch {
+	case f.part() == "link" && n.Link == nil:
+		return fmt.Errorf("%w: %s needs a proxy in front of it", ErrUnsupported, f.Kind)
+	case f.part() == "clock" && n.Clock == nil:
+		return fmt.Errorf("%w: only process nodes have clocks that can be set", ErrUnsupported)
+	case n.foreign && (f.Kind == Flush || f.Kind == Nodes || f.Value == "empty"):
+		return errKeepsData
+	case f.part() != "server":
+		return nil
+	}
+	if user, ok := n.backend.(*commands); ok {
+		if f.Kind == Pause {
+			return fmt.Errorf("%w: to pause it takes redlock chaos with --docker-label", ErrUnsupported)
+		}
+		if user.nodes.KillCommand == "" || user.nodes.StartCommand == "" {
+			return fmt.Errorf("%w: to kill it takes redlock chaos with --docker-label, or with --kill-cmd and --start-cmd", ErrUnsupported)
+		}
+	}
+	return nil
+}

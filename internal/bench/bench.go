@@ -1,5 +1,8 @@
 // Package bench measures what locking costs. Processes lock and unlock on Redis nodes, which may
 // fail meanwhile; the result is printed as text, JSON or a page.
+//
+// [Run] starts the nodes and the processes. Each process is a call of [Work]: it runs the generator
+// of package load, and sends what its meter has counted in each interval.
 package bench
 
 import (
@@ -38,7 +41,11 @@ type Event struct {
 // Run measures, and returns a result also when ctx ends early, unless nothing was measured by then.
 // It leaves no node that it started, and no key.
 func Run(ctx context.Context, cfg Config) (_ *Result, err error) {
-	r := &run{Config: cfg, prefix: "bench/" + uuid.NewString()[:8] + "/", result: newResult(cfg.Load)}
+	r := &run{
+		Config: cfg,
+		prefix: "bench/" + uuid.NewString()[:8] + "/",
+		result: newResult(cfg.Load),
+	}
 	if err := r.startNodes(ctx); err != nil {
 		return nil, err
 	}
@@ -56,11 +63,7 @@ func Run(ctx context.Context, cfg Config) (_ *Result, err error) {
 		return nil, err
 	}
 	defer r.removeKeys(ctx, locker)
-	tasks := make([]*task, r.Processes)
-	for i := range tasks {
-		tasks[i] = r.task(i)
-	}
-	if r.processes, err = testbed.StartWorkers(ctx, tasks, func(int) *exec.Cmd { return r.Worker() }, func(int, *testbed.Worker) {}); err != nil {
+	if err := r.startProcesses(ctx); err != nil {
 		return nil, err
 	}
 	defer testbed.KillWorkers(r.processes) // for errors: otherwise they have ended
@@ -101,16 +104,32 @@ func (r *run) checkNodes(ctx context.Context, locker *redlock.Locker) error {
 			return err
 		}
 	}
-	var health redlock.Health
-	err := testbed.Patiently(ctx, func(ctx context.Context) (err error) {
-		health, err = locker.Check(ctx)
-		return err
-	})
+	health, err := check(ctx, locker)
 	for _, n := range health.Nodes {
 		r.result.node(n.Addr).Version = n.Version
 	}
 	r.result.Kind = r.nodes.Kind()
 	return cmp.Or(r.nodes.Complete(health), err)
+}
+
+// check is Locker.Check for nodes that may answer late at first.
+func check(ctx context.Context, locker *redlock.Locker) (health redlock.Health, err error) {
+	err = testbed.Patiently(ctx, func(ctx context.Context) error {
+		health, err = locker.Check(ctx)
+		return err
+	})
+	return health, err
+}
+
+// startProcesses returns when all processes are ready to lock.
+func (r *run) startProcesses(ctx context.Context) (err error) {
+	tasks := make([]*task, r.Processes)
+	for i := range tasks {
+		tasks[i] = r.task(i)
+	}
+	command := func(int) *exec.Cmd { return r.Worker() }
+	r.processes, err = testbed.StartWorkers(ctx, tasks, command, func(int, *testbed.Worker) {})
+	return err
 }
 
 func (r *run) task(process int) *task {
@@ -156,8 +175,9 @@ func (r *run) measure(ctx context.Context, plan []testbed.Injection, locker *red
 	if ctx.Err() == nil { // else what was measured until then is the result
 		r.result.failed = context.Cause(running)
 	}
+	complete := !r.result.Interrupted && len(r.result.PerWorker) >= r.Processes*r.Workers
 	switch {
-	case r.result.failed != nil && (r.result.Interrupted || len(r.result.PerWorker) < r.Processes*r.Workers):
+	case r.result.failed != nil && !complete:
 		return r.result.failed
 	case measured <= 0 || len(r.result.PerWorker) == 0:
 		return errors.New("interrupted before anything was measured")
@@ -171,7 +191,8 @@ func (r *run) lockBeside(ctx context.Context, locker *redlock.Locker) {
 	for ctx.Err() == nil {
 		began := time.Now()
 		lease, err := locker.Lock(ctx, r.prefix+"beside")
-		if waited := time.Since(began); err == nil || waited > time.Second { // as in Result.Unfinished
+		waited := time.Since(began)
+		if err == nil || waited > unfinishedAfter {
 			r.result.Others.Lock.record(waited)
 		}
 		if err == nil {

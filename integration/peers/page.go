@@ -4,13 +4,11 @@ import (
 	"bytes"
 	_ "embed"
 	"errors"
-	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strconv"
-	"strings"
 	"text/template"
 	"time"
 
@@ -19,9 +17,6 @@ import (
 
 // columns are those of the tables.
 var columns = []string{"locks/s", "p50 ms", "p99 ms", "max ms", "client µs", "nodes µs"}
-
-// ratio ends the names of columns that compare a figure with that of the other version.
-const ratio = " ÷ before"
 
 //go:embed page.md
 var pageText string
@@ -52,6 +47,18 @@ func (r *run) writePage(dir string) error {
 		os.WriteFile(filepath.Join(dir, "callers.svg"), curve.Bytes(), 0o666))
 }
 
+// writeVersions writes a table for each workload, which compares two versions of the library.
+func (r *run) writeVersions(out io.Writer) error {
+	columns = append(columns, "allocations", "p50 ms"+ratio, "p99 ms"+ratio, "client µs"+ratio, "allocations"+ratio)
+	for _, w := range r.results {
+		w.Peer = "before"
+		if err := pageTemplate.ExecuteTemplate(out, "table", w); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // On returns the result of a workload.
 func (r *run) On(workload string) result {
 	for _, one := range r.results {
@@ -67,41 +74,13 @@ func (r *run) Against(peer string) []result {
 	return slices.DeleteFunc(slices.Clone(r.results), func(one result) bool { return one.Peer != peer })
 }
 
-// Median returns a figure of a client; 0 if there is none.
-func (r result) Median(client, name string) float64 {
-	middle, _, _ := spread(r.figures[client], name, nil)
-	return middle
-}
-
-// Of is Median with three digits, or a dash. For a name that ends with ratio, it is Ratio.
-func (r result) Of(client, name string) string {
-	if name, ok := strings.CutSuffix(name, ratio); ok {
-		return r.Ratio(client, name)
-	}
-	value := r.Median(client, name)
-	if value == 0 && (name != "locks/s" || r.figures[client] == nil) {
-		return "–"
-	}
-	return digits(value)
-}
-
-// Ratio compares a figure of a client with that of the peer, or of the client's other version.
-func (r result) Ratio(client, name string) string {
-	base := r.Peer
-	if r.figures[client+before] != nil {
-		base = client + before
-	}
-	if r.Median(base, name) == 0 {
-		return "–"
-	}
-	middle, low, high := spread(r.figures[client], name, r.figures[base])
-	return fmt.Sprintf("%s (%s–%s)", digits(middle), digits(low), digits(high))
-}
-
 // curve draws the workloads with more and more callers.
 func (r *run) curve() *report.Picture {
 	chart := func(scale report.Scale, column string) *report.Chart {
-		chart := &report.Chart{X: report.Axis{Name: "callers", Scale: report.Log, Format: report.Grouped[float64]}, Y: report.Axis{Scale: scale, Format: report.Grouped[float64]}}
+		chart := &report.Chart{
+			X: report.Axis{Name: "callers", Scale: report.Log, Format: report.Grouped[float64]},
+			Y: report.Axis{Scale: scale, Format: report.Grouped[float64]},
+		}
 		for _, c := range r.On("callers10").Clients {
 			line := report.Line{Name: c.Title()}
 			for _, step := range r.Against("") {
@@ -124,34 +103,3 @@ echo "$(nproc) cores, $(uname -sr), $(go env GOVERSION)"
 file=$(mktemp); dd if=/dev/zero of="$file" bs=100 count=100 oflag=dsync 2>&1 | tail -n 1; rm "$file"
 redis-server --version; postgres --version
 go list -m github.com/go-redsync/redsync/v4 github.com/redis/go-redis/v9 github.com/redis/rueidis github.com/jackc/pgx/v5 go.etcd.io/etcd/client/v3`
-
-// spread returns the median, the smallest and the largest value of a figure; 0 if there is none.
-// With base, values are divided by those of base in the same round, if that has one.
-func spread(all []figures, name string, base []figures) (middle, low, high float64) {
-	var values []float64
-	for i, f := range all {
-		if base == nil {
-			values = append(values, f[name])
-		} else if base[i][name] > 0 {
-			values = append(values, f[name]/base[i][name])
-		}
-	}
-	if len(values) == 0 {
-		return 0, 0, 0
-	}
-	slices.Sort(values)
-	return (values[(len(values)-1)/2] + values[len(values)/2]) / 2, values[0], values[len(values)-1]
-}
-
-// digits writes three digits, or more before the point.
-func digits(v float64) string {
-	switch {
-	case v == 0:
-		return "0"
-	case v >= 100:
-		return strconv.FormatFloat(v, 'f', 0, 64)
-	case v >= 10:
-		return strconv.FormatFloat(v, 'f', 1, 64)
-	}
-	return strconv.FormatFloat(v, 'f', 2, 64)
-}

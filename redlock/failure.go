@@ -30,6 +30,9 @@ type failure struct {
 	took      time.Duration
 	queued    bool // the nodes were asked to put this process into their wait queues
 	otherSlot bool // another slot of the semaphore seems to be free
+	// saysNothing: the list of nodes has changed meanwhile (R10), or this machine was paused, perhaps
+	// before the round. The call asks again at once.
+	saysNothing bool
 }
 
 // Failures of calls that have not asked the nodes.
@@ -117,33 +120,29 @@ func (l *Locker) errorOf(op, key string, f *failure) error {
 	return e
 }
 
-// noMajority returns why the newest round did not reach a majority. Callers hold mu.
-func (a *attempt) noMajority(cause error) *failure {
-	silent, expired := a.machine.Silent()
-	if expired {
-		return a.newFailure(cause, silent, errTimeout)
-	}
-	return a.newFailure(cause, silent, errSilent)
-}
-
-// newFailure returns a failure with the nodes' replies. The nodes in silent get the error why if
-// they have not replied. Others without a reply get none: the round was decided before they had
-// time.
-func (a *attempt) newFailure(cause error, silent quorum.Set, why error) *failure {
+// failureOf returns why a round of the attempt did not reach a majority. Nodes without a reply have
+// no error if the round was decided before they had time. Callers hold mu.
+func (a *attempt) failureOf(round *protocol.Round, cause error) *failure {
 	f := &failure{cause: cause, members: a.members, replies: make([]protocol.Reply, len(a.members.Nodes))}
-	copy(f.replies, a.answers.notDone)
-	for i := range f.replies {
-		switch reply := &f.replies[i]; {
-		case a.answers.done.Has(i):
-			*reply = protocol.Reply{Vote: protocol.Granted}
-		case *reply == (protocol.Reply{}):
-			if silent.Has(i) {
-				reply.Err = why
-			}
-			if down := a.members.Nodes[i].Down(); down != nil { // its reply, which says so, is under way
-				reply.Err = down
-			}
+	for _, n := range a.members.Voters {
+		reply := round.Reply(n.Index)
+		if reply == (protocol.Reply{}) {
+			reply.Err = silence(round, n)
 		}
+		f.replies[n.Index] = reply
 	}
 	return f
+}
+
+// silence returns why a node has not replied in a round, or nil if it need not have.
+func silence(round *protocol.Round, n *node.Node) error {
+	switch down := n.Down(); {
+	case down != nil: // its reply, which says so, is under way
+		return down
+	case !round.Silent().Has(n.Index):
+		return nil
+	case round.Expired():
+		return errTimeout
+	}
+	return errSilent
 }

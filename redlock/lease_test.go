@@ -3,6 +3,7 @@ package redlock_test
 import (
 	"context"
 	"errors"
+	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -347,5 +348,55 @@ func TestOnceKnowsOfTheFirstRun(t *testing.T) {
 		if err := late.Once(t.Context(), "job", 30*time.Second, job); !errors.Is(err, redlock.ErrNoQuorum) || time.Since(start) > 6100*time.Millisecond {
 			t.Errorf("got %v after %v want ErrNoQuorum within a fifth of 30s", err, time.Since(start))
 		}
+	})
+}
+
+// A lease that can be acquired can be extended, however short its TTL is beside the round trip.
+func TestExtendFarAway(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{Logger: silent, TTL: time.Second})
+		first := mustLock(t, l, "warm up")
+		if err := first.Extend(t.Context()); err != nil { // loads the script
+			t.Fatal(err)
+		}
+		mustUnlock(t, first)
+		nodes.Slow(130 * time.Millisecond)
+		lease := mustLock(t, l, "k")
+		time.Sleep(5 * time.Second)
+		if lease.Err() != nil {
+			t.Errorf("got %v want a lease", lease.Err())
+		}
+	})
+}
+
+// The context of a holder ends before the next one in the process has the lock.
+func TestContextEndsBeforeHandoff(t *testing.T) {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{Logger: silent})
+		first := mustLock(t, l, "k")
+		ctx := first.Context(t.Context())
+		late := make(chan bool)
+		go func() { mustLock(t, l, "k"); late <- ctx.Err() == nil }()
+		time.Sleep(time.Millisecond)
+		go func() { _ = first.Unlock(t.Context()) }()
+		if <-late {
+			t.Error("two callers have a context that says that they hold the lock")
+		}
+	})
+}
+
+// A node that never got a grant, because it was too slow, does not have the key either. So it
+// confirms the unlock in place of a node that has failed since.
+func TestUnlockWithSlowNode(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{NodeTimeout: 5 * time.Second, Logger: silent})
+		mustUnlock(t, mustLock(t, l, "k"))
+		nodes.Hang(2)
+		mustLock(t, l, "other") // its grant is under way at node 2, so that the next one waits
+		lease := mustLock(t, l, "k")
+		nodes.Disconnect(1)
+		time.AfterFunc(100*time.Millisecond, func() { nodes.Heal(2) })
+		mustUnlock(t, lease)
 	})
 }

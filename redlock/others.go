@@ -20,7 +20,6 @@ type othersWait struct {
 	core          *core
 	key           string         // under which this process is in the nodes' wait queues
 	wait          *protocol.Wait // decides when to try again
-	timer         *time.Timer    // fires when the acquirer may have to ask the nodes
 	place         node.Place
 	mayBeQueuedOn quorum.Set            // nodes that may have this process in their wait queues
 	asking        *node.Owner           // of the newest round, for noteAsked; nil: none
@@ -29,20 +28,14 @@ type othersWait struct {
 
 // newOthersWait returns how this process waits from now on, and subscribes to notifications if the
 // nodes send any. It does not block.
-func (q *localQueue) newOthersWait(now clock.Instant, notified bool) *othersWait {
-	c := q.core
+func (c *core) newOthersWait(now clock.Instant, key string, notified bool) *othersWait {
 	c.waitingQueues++
 	if notified {
 		for _, n := range c.group.Members.Load().Voters {
 			n.Subscribe()
 		}
 	}
-	o := &othersWait{core: c, key: q.acquirer().resource.keys[0], reservedOn: make(map[string]quorum.Set)}
-	o.timer = time.AfterFunc(time.Hour, func() { // the caller resets it
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		q.advance(clock.Now())
-	})
+	o := &othersWait{core: c, key: key, reservedOn: make(map[string]quorum.Set)}
 	o.beginAgain(now)
 	return o
 }
@@ -86,20 +79,21 @@ func (o *othersWait) noteLost(now clock.Instant, lost *failure) {
 func (o *othersWait) granted(a *attempt) {
 	if a.place != nil {
 		o.noteAsked()
-		nodes := a.members.Rule.Members() // also those that will get the grant later
-		for index, reply := range a.answers.notDone {
-			if reply.Err != nil {
-				nodes &^= quorum.Set(0).With(index)
+		o.asking = nil
+		for _, n := range a.members.Voters {
+			switch reply := a.machine.Grant().Reply(n.Index); {
+			case reply.Vote == protocol.Granted:
+				o.mayBeQueuedOn &^= quorum.Set(0).With(n.Index)
+			case reply.Err == nil: // it has refused, or will get the grant later
+				o.mayBeQueuedOn = o.mayBeQueuedOn.With(n.Index)
 			}
 		}
-		o.asking, o.mayBeQueuedOn = nil, (o.mayBeQueuedOn|nodes)&^a.answers.done
 	}
 	delete(o.reservedOn, a.resource.keys[0])
 }
 
 // stop takes this process out of the nodes' wait queues, and gives up its reservations.
 func (o *othersWait) stop() {
-	o.timer.Stop()
 	o.noteAsked()
 	if o.mayBeQueuedOn != 0 {
 		o.reservedOn[o.key] |= o.mayBeQueuedOn

@@ -3,7 +3,6 @@ package redlock_test
 import (
 	"context"
 	"fmt"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -167,43 +166,6 @@ func TestGrantAfterItsDeadline(t *testing.T) {
 		time.Sleep(time.Millisecond)
 		if nodes[0].Exists("k") {
 			t.Error("the node has carried out a grant that is 10s old")
-		}
-	})
-}
-
-// A Detach that nodes carry out after its deadline leaves no ticket, which nobody would know.
-func TestDetachAfterItsDeadline(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		nodes := startNodes(t, 3)
-		l, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second}, 0)
-		lease := mustLock(t, l, "k")
-		for _, n := range nodes {
-			n.SetFault(memory.Hung)
-		}
-		if _, err := lease.DetachFor(t.Context(), time.Hour); err == nil {
-			t.Error("got a ticket from nodes that hang")
-		}
-		_ = l.Close()
-		time.Sleep(5 * time.Second)
-		nodes[0].SetFault(memory.Healthy)
-		time.Sleep(time.Millisecond)
-		if owner, _ := nodes[0].Get("k"); strings.HasPrefix(owner, "ticket ") {
-			t.Error("the node has carried out a Detach that is 5s old")
-		}
-	})
-}
-
-// After a pause of the machine, Detach works as before: the nodes' clocks seem to be ahead.
-func TestDetachAfterPause(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		nodes := startNodes(t, 3)
-		l, _ := nodes.process(t, redlock.Config{}, 0)
-		lease := mustLock(t, l, "k")
-		for _, n := range nodes {
-			n.SetAhead(2 * time.Second)
-		}
-		if _, err := lease.Detach(t.Context()); err != nil {
-			t.Error(err)
 		}
 	})
 }

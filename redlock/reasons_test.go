@@ -344,3 +344,15 @@ func TestWhyALeaseIsLost(t *testing.T) {
 		})
 	}
 }
+
+// A TTL that is too short for the distance is the reason, and not the nodes.
+func TestTooShortTTL(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{Logger: silent})
+		mustUnlock(t, mustLock(t, l, "warm up"))
+		nodes.Slow(20 * time.Millisecond)
+		if _, err := l.WithTTL(30*time.Millisecond).TryLock(t.Context(), "k"); !errors.Is(err, redlock.ErrExpired) {
+			t.Errorf("got %v want ErrExpired", err)
+		}
+	})
+}

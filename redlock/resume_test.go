@@ -10,6 +10,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/quorumlock/quorumlock/redlock/redlocktest"
+
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -206,5 +208,59 @@ func TestUnlockTicketWithOtherSettings(t *testing.T) {
 			t.Errorf("got %v", err)
 		}
 		wantTicket(t, nodes, 72*time.Minute)
+	})
+}
+
+// A resumed lease also takes over the nodes that Resume has not reached, which have the ticket.
+func TestResumedLeaseTakesAllNodes(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{Logger: silent})
+		ticket, err := mustLock(t, l, "k").DetachFor(t.Context(), time.Hour)
+		time.Sleep(time.Second)
+		nodes.Disconnect(2)
+		resumed, lost := l.Resume(t.Context(), ticket)
+		if nodes.Heal(2); err != nil || lost != nil {
+			t.Fatal(err, lost)
+		}
+		time.Sleep(resumed.TTL())
+		if owners := nodes.Owners("k"); owners[resumed.Owner()] != 3 {
+			t.Errorf("the nodes have %v, want three times %s", owners, resumed.Owner())
+		}
+	})
+}
+
+// A ticket that was renewed while a node was away is good for that node as well.
+func TestRenewedTicketWithOldNode(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{Logger: silent})
+		ticket, err := mustLock(t, l, "k").DetachFor(t.Context(), time.Hour)
+		for _, away := range []int{2, 1, 0} {
+			time.Sleep(time.Second)
+			nodes.Disconnect(away)
+			lease, lost := l.Resume(t.Context(), ticket)
+			if err != nil || lost != nil {
+				t.Fatal(err, lost)
+			}
+			ticket, err = lease.DetachFor(t.Context(), time.Hour)
+			nodes.Heal(away)
+		}
+	})
+}
+
+// A ticket that has expired is lost, also when the semaphore has another limit by now.
+func TestResumeAfterAnotherLimit(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{Logger: silent})
+		for range 10 { // the slots are random
+			s, _ := l.Semaphore("s", 2).TryAcquire(t.Context())
+			ticket := must(s.Detach(t.Context()))
+			time.Sleep(20 * time.Second)
+			other, _ := l.Semaphore("s", 3).TryAcquire(t.Context())
+			if _, err := l.Resume(t.Context(), ticket); !errors.Is(err, redlock.ErrLost) {
+				t.Errorf("got %v want ErrLost", err)
+			}
+			mustUnlock(t, other)
+			time.Sleep(time.Second)
+		}
 	})
 }

@@ -1,7 +1,6 @@
 package redlock
 
 import (
-	"cmp"
 	"context"
 	"math/rand/v2"
 	"time"
@@ -20,7 +19,9 @@ const maxTries = 8
 // Redlock page, each then pauses for a random time, up to 8 times its last round. If another
 // slot of a semaphore seems to be free, the next round asks for it.
 func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
-	first, seen, held := clock.Now(), make(rivals), (*failure)(nil)
+	first := clock.Now()
+	seen := make(rivals)
+	var held *failure // the last round that another owner has made this call lose
 	c.turnBy = time.Now().Add(c.locker.cfg.NodeTimeout)
 	for tries := 1; ; tries++ {
 		began := clock.Now()
@@ -40,7 +41,7 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 		} else if !failed.otherSlot {
 			return nil, failed
 		}
-		if tries == maxTries || now.Sub(first)+pause > cmp.Or(c.locker.onceFor, 4*c.locker.cfg.NodeTimeout) {
+		if tries == maxTries || now.Sub(first)+pause > c.patience {
 			return nil, failed
 		}
 		if failed := c.pause(ctx, pause, failed); failed != nil {

@@ -30,7 +30,7 @@ func (s *Lease) Wanted() <-chan struct{} {
 		c.wanted[key] = s
 	}
 	for _, key := range a.resource.keys { // after the first loop: tellHolder forgets all keys of s
-		if q := c.queues[queueOf(key)]; q != nil && q.calls.Len() > 0 && (!q.shared || q.others != nil) {
+		if q := c.queues[queueOf(key)]; q != nil && q.waiters.Len() > 0 && (!q.shared || q.others != nil) {
 			c.tellHolder(key)
 		}
 	}

@@ -57,10 +57,10 @@ func (c *core) waitReports(now clock.Instant) (reports []func()) {
 	var described *failure // in an outage, all calls have the same failure
 	reason := ""           // its kind
 	for _, q := range c.queues {
-		if q.calls.Len() == 0 || c.closed {
+		if q.waiters.Len() == 0 || c.closed {
 			continue
 		}
-		first := q.calls.Front().Value.(*call)
+		first := q.waiters.Front().Value.(*waiter)
 		why, after := cmp.Or(q.why(first, blocked), blocked), reportAfter
 		if why == nil {
 			continue
@@ -76,8 +76,8 @@ func (c *core) waitReports(now clock.Instant) (reports []func()) {
 		if why != described {
 			described, reason = why, why.kind()
 		}
-		for e := q.calls.Front(); e != nil; e = e.Next() {
-			w := e.Value.(*call)
+		for e := q.waiters.Front(); e != nil; e = e.Next() {
+			w := e.Value.(*waiter)
 			waited := now.Sub(w.began)
 			if waited < after || reason == w.reason {
 				continue

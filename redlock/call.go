@@ -1,0 +1,145 @@
+package redlock
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// want is what a call asks for, beside its resource, and how it waits.
+type want struct {
+	op     string           // in errors
+	params *protocol.Params // of its lease
+	// way gets the lease, by one or more calls of [call.ask]. Each kind of call has its own:
+	//
+	//	queueUp           Lock and Acquire wait in a queue of this process, and in those of the nodes
+	//	waitForSet        LockAll waits for one key after the other
+	//	tryAcquire        TryLock and its like ask again only while the votes are split
+	//	tryUntilAnswered  Once also asks again while too few nodes answer
+	//	resume            Resume is tryAcquire for the keys of a ticket
+	way func(*call, context.Context) (*Lease, *failure)
+
+	patience time.Duration // for how long it asks again while votes are split; 0: it waits for holders
+	insists  bool          // it asks the nodes even while no majority of them grants locks
+}
+
+// waiting returns what Lock wants.
+func (l *Locker) waiting() want { return want{op: opLock, params: l.params, way: (*call).queueUp} }
+
+// trying returns what TryLock wants.
+func (l *Locker) trying() want {
+	return want{op: opLock, params: l.params, way: (*call).tryAcquire, patience: 4 * l.cfg.NodeTimeout}
+}
+
+// waits reports whether the call waits until another owner releases the resource.
+func (w want) waits() bool { return w.patience == 0 }
+
+// call is one call that locks a resource. Only its own goroutine changes it, except reason.
+type call struct {
+	want
+	locker   *Locker
+	resource *resource
+	record   *callRecord // nil if there is no observer
+	began    clock.Instant
+
+	mayReplace string    // the owners that the grant may replace, separated by spaces
+	turnBy     time.Time // when it stops waiting for its turn; the zero time if only ctx ends that
+	waiter     *waiter   // its place in a queue of this process; nil for calls that do not queue
+
+	reason string // what the observer was told last; guarded by the core's mu while it has a waiter
+}
+
+// acquire locks a resource on behalf of a caller.
+func (l *Locker) acquire(ctx context.Context, target *resource, w want) (*Lease, error) {
+	if invalid := cmp.Or(target.invalid, l.invalid); invalid != nil {
+		return nil, invalid
+	}
+	if outer, ok := ctx.Value(leaseKey{}).(leaseContext); ok && w.waits() && outer.holds(target, l.core) {
+		return nil, &leaseError{op: opLock, key: target.name, err: errOwnLease}
+	}
+	if !l.calls.TryRLock() {
+		return nil, &leaseError{op: opLock, key: target.name, err: ErrClosed}
+	}
+	defer l.calls.RUnlock()
+	c := &call{want: w, locker: l, resource: target, began: clock.Now()}
+	if l.cfg.Observer != nil {
+		c.observeBegan(ctx)
+	}
+	lease, failed := w.way(c, ctx)
+	err := l.errorOf(w.op, target.name, failed)
+	if c.record != nil {
+		c.observeLocked(lease, err)
+	}
+	return lease, err
+}
+
+var errOwnLease = errors.New("the context comes from a lease of the same key: this call would wait for itself")
+
+// pause waits for d. It returns why the call must end, if its ctx ends first or the locker is
+// closed. lost is why its last round was lost.
+func (c *call) pause(ctx context.Context, d time.Duration, lost *failure) *failure {
+	select {
+	case <-time.After(d):
+		return nil
+	case <-ctx.Done():
+		return lost.withContext(ctx)
+	case <-c.locker.open.Done():
+		return lockerClosed
+	}
+}
+
+// ask asks the nodes for a grant, as soon as it is the call's turn. It returns the lease, or why
+// there is none.
+func (c *call) ask(ctx context.Context) (*Lease, *failure) {
+	l := c.locker
+	limited, why := l.turns.await(ctx, c)
+	if limited {
+		defer l.turns.giveBack()
+	}
+	if why != nil {
+		switch {
+		case ctx.Err() != nil:
+			return nil, why.withContext(ctx)
+		case l.isClosed():
+			return nil, lockerClosed
+		case why == overloaded || !c.insists:
+			return nil, why
+		}
+	}
+	if c.params.Fenced && !l.knowsClocks.Load() {
+		l.awaitClocks(ctx)
+	}
+	for ctx.Err() == nil {
+		lease, lost := c.newAttempt(ctx).grantRound(ctx, c)
+		if lost == nil || !lost.saysNothing {
+			return lease, lost
+		}
+	}
+	return nil, notAsked.withContext(ctx)
+}
+
+// newAttempt returns the call's next attempt, which has a new owner (R2).
+func (c *call) newAttempt(ctx context.Context) *attempt {
+	l, target := c.locker, c.resource
+	if s := target.semaphore; s != nil {
+		target = s.resource(s.choose())
+	}
+	if m := l.group.Members.Load(); target.ticket != nil && m.Changing() {
+		l.copyTicket(ctx, m, target)
+	}
+	a := &attempt{
+		locker:     l,
+		params:     c.params,
+		resource:   target,
+		owner:      node.NewOwner(protocol.NewOwnerID(l.process, time.Now()), target.keys...),
+		mayReplace: c.mayReplace,
+		decided:    make(chan struct{}, 1),
+	}
+	a.holder = &Lease{attempt: a, record: c.record}
+	return a
+}

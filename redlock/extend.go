@@ -1,0 +1,88 @@
+package redlock
+
+import (
+	"context"
+	"slices"
+
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// Extend asks the nodes to keep the lock for another TTL from now, and returns nil when a majority
+// that still had it has done so. Leases are extended in the background anyway, unless
+// [Config.NoRenew] is set.
+//
+// The error matches [ErrLost] or [ErrUnlocked] when the lease is over, and [ErrNoQuorum] when too
+// few nodes answered: then the lease lasts as long as before. If ctx ends first, the error matches
+// its cause.
+func (s *Lease) Extend(ctx context.Context) error {
+	if s == nil {
+		return &leaseError{op: opExtend, err: ErrUnlocked}
+	}
+	a := s.attempt
+	ended := ctx.Err() != nil // ctx is the caller's, and asked while no mutex is locked
+	now := a.lockMu()
+	if err := s.errAt(now); err != nil {
+		a.unlockMu()
+		return &leaseError{op: opExtend, key: a.resource.name, err: err}
+	}
+	if ended {
+		a.unlockMu()
+		return a.locker.errorOf(opExtend, a.resource.name, notAsked.withContext(ctx))
+	}
+	effects, round := a.machine.Extend(now)
+	result := make(chan *failure, 1)
+	a.extends = append(a.extends, extendCall{round: round, result: result})
+	a.carryOut(now, effects)
+	a.unlockMu()
+	select {
+	case failed, answered := <-result:
+		if !answered {
+			return &leaseError{op: opExtend, key: a.resource.name, err: s.Err()}
+		}
+		return a.locker.errorOf(opExtend, a.resource.name, failed)
+	case <-ctx.Done():
+		a.mu.Lock()
+		failed := a.failureOf(a.machine.Newest(), ErrNoQuorum)
+		a.unlockMu()
+		return a.locker.errorOf(opExtend, a.resource.name, failed.withContext(ctx))
+	}
+}
+
+// extendCall is a call of Extend that waits for a round.
+type extendCall struct {
+	round uint32
+	// result gets why the extend has failed, or nil. It is closed when the lease is over, and has room
+	// for one.
+	result chan *failure
+}
+
+// notExtended returns why an extend has failed. Keys do not expire within the window. So if too
+// many nodes lack the key, and none of them has lost its data, somebody has deleted it.
+func (a *attempt) notExtended(round *protocol.Round) *failure {
+	f := a.failureOf(round, ErrNoQuorum)
+	if a.machine.State != protocol.Lost {
+		return f
+	}
+	f.cause = ErrLost
+	// The lease was freed by force, or a node may have forgotten it. In mode Plain, none shows that.
+	explained := f.nodes(func(r protocol.Reply) bool { return r.Value.Over() || r.Vote == protocol.Refused && r.Err != nil })
+	if explained == 0 && a.params.Fenced {
+		f.cause = errDeleted
+	}
+	return f
+}
+
+// extended tells the observer, and the Extend calls that wait for this round or an earlier one, how
+// it was decided.
+func (a *attempt) extended(round uint32, failed *failure) {
+	a.extendFailed = failed
+	a.extends = slices.DeleteFunc(a.extends, func(c extendCall) bool {
+		if c.round <= round {
+			c.result <- failed
+		}
+		return c.round <= round
+	})
+	if round != 0 {
+		a.observeExtended(failed)
+	}
+}

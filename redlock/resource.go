@@ -1,0 +1,41 @@
+package redlock
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/quorumlock/quorumlock/internal/members"
+	"github.com/quorumlock/quorumlock/internal/node"
+)
+
+// resource is what one call locks: a key, a set of keys, or any slot of a semaphore.
+type resource struct {
+	name    string   // in errors
+	keys    []string // sorted
+	invalid error    // why it cannot be locked; nil: it can
+
+	semaphore *Semaphore // nil for keys, and for a resumed slot
+	slots     int        // the semaphore's limit; 0 for keys
+	slot      int        // the number of its slot
+
+	ticket *ticket // that has the keys now; nil for a new lock
+}
+
+// oneKey returns the resource of a single key.
+func oneKey(key string) *resource {
+	return &resource{name: key, keys: []string{key}, invalid: checkKey(key)}
+}
+
+// checkKey returns what is wrong with a key, or nil.
+func checkKey(key string) error {
+	switch {
+	case key == "":
+		return errors.New("redlock: the key is empty")
+	case len(key) > maxKeyBytes:
+		return fmt.Errorf("redlock: the key has %d bytes; at most %d are allowed", len(key), maxKeyBytes)
+	case strings.HasPrefix(key, node.Prefix) && key != members.ChangeKey:
+		return fmt.Errorf("redlock: the key %q begins with %q, which is reserved for this library", key, node.Prefix)
+	}
+	return nil
+}

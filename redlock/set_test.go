@@ -1,0 +1,112 @@
+package redlock_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/redlock"
+	"github.com/quorumlock/quorumlock/redlock/redlocktest"
+)
+
+// Keys that are left over on different minorities of the nodes keep a set waiting, and cost few
+// rounds.
+func TestSetAfterRollingOutage(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		var rounds atomic.Int64
+		l := nodes.Locker(redlock.Config{Logger: silent, Observer: &redlock.Observer{
+			Locked: func(_ context.Context, locked redlock.Locked) { rounds.Store(int64(locked.Rounds)) },
+		}})
+		for i, key := range []string{"a", "b"} {
+			other := nodes.Locker(redlock.Config{Logger: silent})
+			lease := mustLock(t, other, key)
+			time.Sleep(time.Second)
+			nodes.Disconnect(2 * i)
+			mustUnlock(t, lease)
+			_ = other.Close()
+			nodes.Heal(2 * i)
+		}
+		if _, err := l.LockAll(t.Context(), "a", "b"); err != nil || rounds.Load() < 2 || rounds.Load() > 200 {
+			t.Errorf("got %v after %d rounds, want a lease after 2 to 200", err, rounds.Load())
+		}
+	})
+}
+
+// A set of keys and locks on single keys exclude each other, and the fence of a set is larger than
+// those of all earlier holders of its keys.
+func TestSetsExcludeSingleKeys(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		a, b := nodes.Locker(redlock.Config{Name: "somebody"}), nodes.Locker(redlock.Config{Logger: silent})
+		single := mustLock(t, a, "b")
+		_, err := b.TryLockAll(t.Context(), "c", "a", "b", "a")
+		if want := `"b" is held by somebody`; !errors.Is(err, redlock.ErrHeld) || !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("got %v want ErrHeld with %s", err, want)
+		}
+		if got := left(nodes, "a", "c"); got != 0 {
+			t.Errorf("after a refusal, %d grants are left", got)
+		}
+		mustUnlock(t, single)
+		set := must(b.TryLockAll(t.Context(), "c", "a", "b", "a"))
+		if set.Key() != "a,b,c" || set.Fence() <= single.Fence() {
+			t.Errorf("got key %q and fence %d after %d", set.Key(), set.Fence(), single.Fence())
+		}
+		for _, key := range []string{"a", "b", "c"} {
+			if _, err := a.TryLock(t.Context(), key); !errors.Is(err, redlock.ErrHeld) {
+				t.Errorf("%s: got %v want ErrHeld", key, err)
+			}
+		}
+		time.Sleep(time.Minute) // extended as a whole
+		mustUnlock(t, set)
+		if next := mustLock(t, a, "c"); next.Fence() <= set.Fence() {
+			t.Errorf("got fence %d after %d", next.Fence(), set.Fence())
+		}
+	})
+}
+
+// Callers that wait for overlapping sets neither deadlock nor starve, and exclude each other on
+// every key.
+func TestOverlappingSets(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		var holders [6]atomic.Int32
+		var all sync.WaitGroup
+		for w := range 4 {
+			l := nodes.Locker(redlock.Config{Logger: silent})
+			random := rand.New(rand.NewPCG(uint64(w), 0))
+			all.Go(func() {
+				for range 10 {
+					chosen := random.Perm(len(holders))[:3]
+					keys := make([]string, len(chosen))
+					for i, k := range chosen {
+						keys[i] = fmt.Sprint("key/", k)
+					}
+					lease, err := l.LockAll(t.Context(), keys...)
+					if err != nil {
+						t.Error(err)
+						return
+					}
+					for _, k := range chosen {
+						if n := holders[k].Add(1); n != 1 {
+							t.Errorf("%d holders of key/%d", n, k)
+						}
+					}
+					time.Sleep(3 * time.Millisecond)
+					for _, k := range chosen {
+						holders[k].Add(-1)
+					}
+					mustUnlock(t, lease)
+				}
+			})
+		}
+		start := time.Now()
+		all.Wait()
+		if took := time.Since(start); took > 8*time.Second {
+			t.Errorf("40 locks of 3 ms took %v", took)
+		}
+	})
+}

@@ -1,0 +1,213 @@
+package redlock
+
+import (
+	"cmp"
+	"container/list"
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/members"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// turns limits how many calls of this process ask the nodes for a grant at the same time.
+//
+// A grant that comes too late costs the nodes as much as one that wins: they have to undo it, and
+// are asked again. So only as many calls ask as a majority of the nodes answers in time. The others
+// wait here, in the order in which they came, and cost the nodes nothing. While no majority grants
+// locks, no call asks, unless it insists.
+//
+// No call waits for ever while a majority grants locks: the limit is then fewestRequests of package
+// node or more, and every turn ends, because each round has a timeout. Then the first call that
+// waits gets it. Extends and releases need no turn: they are the work of calls that have won.
+type turns struct {
+	entrance entrance
+
+	mu      sync.Mutex
+	members *members.Members // guarded by mu; nil until members.Open has returned
+	// how many requests each node answers at a time, and why it grants no locks
+	answering [quorum.MaxNodes]int   // guarded by mu; 0 while it grants none
+	reasons   [quorum.MaxNodes]error // guarded by mu
+	limit     int                    // guarded by mu; how many calls may ask at the same time
+	asking    int                    // guarded by mu; how many turns are not given back yet
+	waiting   list.List              // guarded by mu; of *turnWaiter, in order
+	outage    *failure               // guarded by mu; nil while a majority grants locks
+}
+
+func newTurns() *turns { return &turns{entrance: entrance{places: make(chan struct{}, maxEntered)}} }
+
+// turnWaiter is a call that waits for its turn.
+type turnWaiter struct {
+	patient bool          // it waits until an outage is over
+	answer  chan *failure // nil when its turn has come, or else why it will not come; has room for one
+}
+
+// overloaded is why a call waits for its turn while the nodes are up.
+var overloaded = &failure{cause: fmt.Errorf("%w: not asked, because this process has more calls than the nodes answer", ErrNoQuorum)}
+
+// Available notes how many requests a node answers at a time. It implements [node.Listener].
+func (c listener) Available(index, requests int, why error) {
+	r := c.turns
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.answering[index], r.reasons[index] = requests, why
+	r.setLimit()
+}
+
+// setMembers takes over the present members.
+func (r *turns) setMembers(g *members.Group) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.members = g.Members.Load()
+	r.setLimit()
+}
+
+// setLimit finds out how many requests a majority answers at a time. Callers hold mu.
+func (r *turns) setLimit() {
+	if r.members == nil {
+		return
+	}
+	// The limit is the largest number that a majority answers at a time. Least finds the smallest one,
+	// so the numbers are negated.
+	negated := make([]int, len(r.members.Nodes))
+	for i := range negated {
+		negated[i] = -r.answering[i]
+	}
+	r.limit = -quorum.Least(r.members.Rule, negated)
+	r.outage = nil
+	if r.limit == 0 {
+		r.outage = &failure{cause: ErrNoQuorum, members: r.members, replies: make([]protocol.Reply, len(r.members.Nodes))}
+		for _, n := range r.members.Voters {
+			r.outage.replies[n.Index].Err = r.reasons[n.Index]
+		}
+	}
+	for place := r.waiting.Front(); place != nil; {
+		next := place.Next()
+		if r.inVain(place.Value.(*turnWaiter).patient) {
+			r.tell(place, r.outage)
+		}
+		place = next
+	}
+	for ; r.asking < r.limit && r.waiting.Len() > 0; r.asking++ {
+		r.tell(r.waiting.Front(), nil)
+	}
+}
+
+// inVain reports whether a call would wait in vain for its turn. Callers hold mu.
+func (r *turns) inVain(patient bool) bool {
+	return r.outage != nil && (!patient || r.outage.final())
+}
+
+// await waits for the call's turn. It returns why the turn does not come, if the call waits in
+// vain, its time or ctx is over, or the locker is closed. If limited is true, giveBack must follow.
+//
+// A call for which nodes keep the keys must not come late. It gets its turn at once while a
+// majority grants locks, and does not count.
+func (r *turns) await(ctx context.Context, c *call) (limited bool, why *failure) {
+	patient := c.waiter != nil
+	kept := patient && c.waiter.reserved || c.mayReplace != ""
+	r.mu.Lock()
+	switch {
+	case r.limit > 0 && kept:
+		r.mu.Unlock()
+		return false, nil
+	case r.asking < r.limit && r.waiting.Len() == 0:
+		r.asking++
+		r.mu.Unlock()
+		return true, nil
+	case r.inVain(patient):
+		defer r.mu.Unlock()
+		return false, r.outage
+	}
+	answer := make(chan *failure, 1)
+	place := r.waiting.PushBack(&turnWaiter{patient, answer})
+	r.mu.Unlock()
+	var late <-chan time.Time
+	if !c.turnBy.IsZero() {
+		late = time.After(time.Until(c.turnBy))
+	}
+	select {
+	case why = <-answer:
+		return why == nil, why
+	case <-late:
+	case <-ctx.Done():
+	case <-c.locker.open.Done():
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(answer) == 0 { // otherwise it was told at this moment
+		r.tell(place, cmp.Or(r.outage, overloaded))
+	}
+	why = <-answer
+	return why == nil, why
+}
+
+// giveBack ends a turn that counts. The first call that waits gets it, unless the limit is lower by
+// now.
+func (r *turns) giveBack() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.waiting.Len() > 0 && r.asking <= r.limit {
+		r.tell(r.waiting.Front(), nil)
+	} else {
+		r.asking--
+	}
+}
+
+// tell tells the call at a place in the line that its turn has come, or why it will not come.
+// Callers hold mu.
+func (r *turns) tell(place *list.Element, why *failure) {
+	r.waiting.Remove(place).(*turnWaiter).answer <- why
+}
+
+// blocked returns why calls wait for their turn, or nil if none has to.
+func (r *turns) blocked() *failure {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.outage == nil && r.waiting.Len() > 0 {
+		return overloaded
+	}
+	return r.outage
+}
+
+// maxEntered is how many calls of Lock may be between their beginning and their first sleep. It is
+// more than the nodes answer at a time.
+const maxEntered = 4096
+
+// entrance lets calls into the queues of this process, in the order in which they came. The others
+// of a burst wait in front of it: they have allocated next to nothing, and lock no mutex that
+// holders need to extend their leases.
+//
+// Each call uses a copy of it.
+type entrance struct {
+	places  chan struct{} // has a value for each call that has entered
+	entered bool
+}
+
+// enter waits for a place. It returns why there is none, if ctx ends first or the locker is closed.
+func (e *entrance) enter(ctx context.Context, c *core) *failure {
+	select {
+	case e.places <- struct{}{}:
+	default: // only a call that has to wait pays for the larger select
+		select {
+		case e.places <- struct{}{}:
+		case <-ctx.Done():
+			return cmp.Or(c.turns.blocked(), overloaded).withContext(ctx)
+		case <-c.open.Done():
+			return lockerClosed
+		}
+	}
+	e.entered = true
+	return nil
+}
+
+// leave gives the call's place back, if it still has it. A call that waits for a holder needs none.
+func (e *entrance) leave() {
+	if e.entered {
+		e.entered = false
+		<-e.places
+	}
+}

@@ -173,6 +173,10 @@ func (a *Attempt) Start(now clock.Instant, p *Params, rule quorum.Rule, maxTTL t
 	return a.effects
 }
 
+// HearAll makes a grant round in which too many nodes have failed wait for the others' replies all
+// the same. It follows Start.
+func (a *Attempt) HearAll() { a.grant.hearsAll = true }
+
 // Opened notes that the connection to a node has been open for only d. The grant round gives that
 // node the whole timeout from then on.
 func (a *Attempt) Opened(now clock.Instant, d time.Duration) {

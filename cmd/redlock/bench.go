@@ -22,75 +22,42 @@ import (
 // benchWorker is the hidden verb of processes that lock.
 const benchWorker = "bench-process"
 
+// benchFlags are the flags of redlock bench. Most of them are fields of cfg.
+type benchFlags struct {
+	cfg     bench.Config
+	reach   connectionFlags
+	callers []int
+	faults  []string
+	asJSON  bool
+	path    string // of the page
+}
+
 func newBench() *cobra.Command {
-	var (
-		cfg = bench.Config{
-			Load:   bench.Load{Duration: 10 * time.Second, TTL: redlock.DefaultTTL, MaxTTL: redlock.DefaultMaxTTL},
-			Nodes:  testbed.Spec{Nodes: 5},
-			Worker: workerCommand(benchWorker),
-		}
-		reach   connectionFlags
-		callers []int
-		faults  []string
-		asJSON  bool
-		path    string
-	)
+	f := &benchFlags{cfg: bench.Config{
+		Load:   bench.Load{Duration: 10 * time.Second, TTL: redlock.DefaultTTL, MaxTTL: redlock.DefaultMaxTTL},
+		Nodes:  testbed.Spec{Nodes: 5},
+		Worker: workerCommand(benchWorker),
+	}}
 	cmd := &cobra.Command{
 		Use:   "bench",
 		Short: "Measure what a lock costs",
 		Args:  noArgs,
-		RunE: func(cmd *cobra.Command, _ []string) (err error) {
-			given := cmd.Flags().Changed
-			if _, _, err := cfg.Keys.Parse(); err != nil {
-				return fmt.Errorf("--keys %q: %w", cfg.Keys, err)
-			}
-			for _, text := range faults {
-				fault, err := testbed.ParseFault(text)
-				if err != nil {
-					return err
-				}
-				if fault.Kind == testbed.Nodes || slices.Contains([]string{"client", "holder", "operator"}, fault.Target) {
-					return fmt.Errorf("fault %s: bench breaks nodes only", fault)
-				}
-				cfg.Faults = append(cfg.Faults, fault)
-			}
-			if len(callers) > 0 {
-				cfg.Leases = 100
-				if !given("hold") {
-					cfg.Hold = 10 * time.Millisecond
-				}
-				if !given("ttl") {
-					cfg.TTL = 3 * time.Second
-				}
-				slices.Sort(callers)
-				switch {
-				case given("workers"):
-					return errors.New("--callers and --workers say the same: use one of them")
-				case callers[0] < 1 || callers[len(callers)-1] > 100_000:
-					return errors.New("--callers: want numbers from 1 to 100000, such as 10,1000,100000")
-				case cfg.Duration < cfg.TTL:
-					return fmt.Errorf("--duration %v is too short to lose a lease with --ttl %v", cfg.Duration, cfg.TTL)
-				}
-			}
-			if cfg.Workers < 1 || cfg.Processes < 1 || !(cfg.Rate >= 0 && cfg.Rate <= 1e9) {
-				return errors.New("--workers and --processes are at least 1, and --rate is a number from 0 to 1e9")
-			}
-			if cfg.Existing, err = reach.given(cmd, &cfg.Nodes, "max-ttl", "deployment"); err != nil {
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := f.complete(cmd); err != nil {
 				return err
 			}
-			if len(cfg.Existing) == 0 {
-				cfg.MaxTTL = cfg.TTL // restarted nodes wait that long
-			} else if given("ttl") && cfg.TTL > cfg.MaxTTL {
-				return errors.New("--ttl is longer than --max-ttl")
-			}
-			cfg.TTL = min(cfg.TTL, cfg.MaxTTL)
-			return failure(runBench(cmd, cfg, callers, asJSON, path))
+			return failure(runBench(cmd, f.cfg, f.callers, f.asJSON, f.path))
 		},
 	}
-	flags := cmd.Flags()
+	f.add(cmd.Flags())
+	return cmd
+}
+
+func (f *benchFlags) add(flags *pflag.FlagSet) {
+	cfg := &f.cfg
 	flags.Var((*nodesFlag)(&cfg.Nodes), "nodes", nodesUsage)
 	flags.IntVar(&cfg.Workers, "workers", 64, "`NUMBER` of workers in each process")
-	flags.IntSliceVar(&callers, "callers", nil, "measure with each of these `NUMBERS` of workers, and what they cost others")
+	flags.IntSliceVar(&f.callers, "callers", nil, "measure with each of these `NUMBERS` of workers, and what they cost others")
 	flags.IntVar(&cfg.Processes, "processes", 1, "`NUMBER` of processes")
 	flags.StringVar((*string)(&cfg.Keys), "keys", "distinct", "`KEYS` that they lock: distinct, one, N, sets:N or slots:N")
 	flags.Float64Var(&cfg.Rate, "rate", 0, "`LOCKS` per second that are wanted; by default as many as possible")
@@ -98,16 +65,83 @@ func newBench() *cobra.Command {
 	flags.Var(&boundedFlag{&cfg.Duration, 100 * time.Millisecond, 24 * time.Hour}, "duration", "how long to measure")
 	flags.Var(&boundedFlag{&cfg.TTL, 10 * time.Millisecond, time.Hour}, "ttl", "TTL of the locks")
 	flags.BoolVar(&cfg.Plain, "plain", false, plainUsage)
-	flags.StringArrayVar(&faults, "fault", nil, "break nodes meanwhile, by a `FAULT` such as kill:2@5s+3s; repeatable")
+	flags.StringArrayVar(&f.faults, "fault", nil, "break nodes meanwhile, by a `FAULT` such as kill:2@5s+3s; repeatable")
 	flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed `NUMBER`, which chooses the nodes that faults hit")
-	flags.BoolVar(&asJSON, "json", false, "print the result as a JSON object")
-	flags.StringVar(&path, "page", "", "write an HTML page with charts to this `FILE`")
-	reach.add(flags, useThese)
+	flags.BoolVar(&f.asJSON, "json", false, "print the result as a JSON object")
+	flags.StringVar(&f.path, "page", "", "write an HTML page with charts to this `FILE`")
+	f.reach.add(flags, useThese)
 	group(flags, "Your Redis nodes", func(flags *pflag.FlagSet) {
 		flags.Var(&boundedFlag{&cfg.MaxTTL, 10 * time.Millisecond, time.Hour}, "max-ttl", "Config.MaxTTL of all clients of these nodes [$REDLOCK_MAX_TTL]")
 		flags.StringVar(&cfg.Deployment, "deployment", "", "Config.Deployment of all clients, a `NAME` [$REDLOCK_DEPLOYMENT]")
 	})
-	return cmd
+}
+
+// complete checks the flags, and sets what follows from them.
+func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
+	cfg := &f.cfg
+	given := cmd.Flags().Changed
+	if _, _, err := cfg.Keys.Parse(); err != nil {
+		return fmt.Errorf("--keys %q: %w", cfg.Keys, err)
+	}
+	if cfg.Faults, err = nodeFaults(f.faults); err != nil {
+		return err
+	}
+	if len(f.callers) > 0 {
+		if err := f.completeCurve(given); err != nil {
+			return err
+		}
+	}
+	if cfg.Workers < 1 || cfg.Processes < 1 || !(cfg.Rate >= 0 && cfg.Rate <= 1e9) {
+		return errors.New("--workers and --processes are at least 1, and --rate is a number from 0 to 1e9")
+	}
+	if cfg.Existing, err = f.reach.given(cmd, &cfg.Nodes, "max-ttl", "deployment"); err != nil {
+		return err
+	}
+	if len(cfg.Existing) == 0 {
+		cfg.MaxTTL = cfg.TTL // restarted nodes wait that long
+	} else if given("ttl") && cfg.TTL > cfg.MaxTTL {
+		return errors.New("--ttl is longer than --max-ttl")
+	}
+	cfg.TTL = min(cfg.TTL, cfg.MaxTTL)
+	return nil
+}
+
+// completeCurve does the part of complete for --callers, which has other defaults.
+func (f *benchFlags) completeCurve(given func(flag string) bool) error {
+	cfg := &f.cfg
+	cfg.Leases = 100
+	if !given("hold") {
+		cfg.Hold = 10 * time.Millisecond
+	}
+	if !given("ttl") {
+		cfg.TTL = 3 * time.Second
+	}
+	slices.Sort(f.callers)
+	switch {
+	case given("workers"):
+		return errors.New("--callers and --workers say the same: use one of them")
+	case slices.Min(f.callers) < 1 || slices.Max(f.callers) > 100_000:
+		return errors.New("--callers: want numbers from 1 to 100000, such as 10,1000,100000")
+	case cfg.Duration < cfg.TTL:
+		return fmt.Errorf("--duration %v is too short to lose a lease with --ttl %v", cfg.Duration, cfg.TTL)
+	}
+	return nil
+}
+
+// nodeFaults reads faults, which must hit nodes.
+func nodeFaults(texts []string) ([]testbed.Fault, error) {
+	var faults []testbed.Fault
+	for _, text := range texts {
+		fault, err := testbed.ParseFault(text)
+		if err != nil {
+			return nil, err
+		}
+		if fault.Kind == testbed.Nodes || slices.Contains([]string{"client", "holder", "operator"}, fault.Target) {
+			return nil, fmt.Errorf("fault %s: bench breaks nodes only", fault)
+		}
+		faults = append(faults, fault)
+	}
+	return faults, nil
 }
 
 // runBench measures once, or with each number of callers.

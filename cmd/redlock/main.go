@@ -64,6 +64,9 @@ func run() int {
 // execute runs one command line and returns the exit code.
 func execute(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	root := newRoot()
+	if len(args) > 0 && strings.HasPrefix(args[0], cobra.ShellCompRequestCmd) {
+		complete(root) // cobra keeps that for good, and with it all that the verbs have used
+	}
 	root.SetArgs(args)
 	root.SetOut(stdout)
 	root.SetErr(stderr)
@@ -156,7 +159,6 @@ func newRoot() *cobra.Command {
 	})
 	root.AddCommand(newRun(), newDemo(), newBench(), newWorker(benchWorker, bench.Work), newChaos(), newWorker(chaosWorker, chaos.Work), newStatus(), newList(), newLock(), newExtend(), newUnlock(), newDoctor(), newInit(), newNodes(), newVersion())
 	root.CompletionOptions.SetDefaultShellCompDirective(cobra.ShellCompDirectiveNoFileComp)
-	complete(root)
 	return root
 }
 

@@ -38,7 +38,21 @@ func (c *call) list(d *inspect.Deployment) result {
 	if s.Unreadable {
 		text += entry("Note:", c.palette.bold, "keys that this Redis user may not read are left out.")
 	}
-	return result{json: s, text: text + fmt.Sprintf("locks: %d\n", len(s.Keys))}
+	return result{json: s, text: text + countText(s.Keys)}
+}
+
+// countText is the last line of a list.
+func countText(keys []inspect.Key) string {
+	held := 0
+	for _, k := range keys {
+		if k.State == inspect.Held {
+			held++
+		}
+	}
+	if held < len(keys) {
+		return fmt.Sprintf("locks: %d, unclear: %d\n", held, len(keys)-held)
+	}
+	return fmt.Sprintf("locks: %d\n", held)
 }
 
 const clearScreen = "\x1b[H\x1b[2J\x1b[3J"

@@ -116,7 +116,7 @@ func locksMeantBy(ctx context.Context, d *inspect.Deployment, k inspect.Key) (he
 		s, complete = d.List(ctx, k.Key)
 		held = s.Keys
 	}
-	return slices.DeleteFunc(held, func(k inspect.Key) bool { return k.State != inspect.Held || k.Over }), complete
+	return slices.DeleteFunc(held, func(k inspect.Key) bool { return !k.MayBeHeld() || k.Over }), complete
 }
 
 // several is what --force prints with --json for a key that stands for several locks.
@@ -130,7 +130,7 @@ func severalText(key string, held []inspect.Key, p palette) string {
 	const most = 10
 	text := entry(strconv.Quote(key), p.bold, "is no lock itself, so nothing was freed. Give --force the key of one of these:")
 	for _, k := range held[:min(len(held), most)] {
-		text += entry("  "+strconv.Quote(k.Key), p.faint, k.Text)
+		text += entry("  "+strconv.Quote(k.Key), p.faint, stateText(k.Holding))
 	}
 	if len(held) > most {
 		text += fmt.Sprintf("... and %d more, which redlock list shows\n", len(held)-most)

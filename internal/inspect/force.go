@@ -38,7 +38,11 @@ func (d *Deployment) Force(ctx context.Context, key, by string) (k Key, ended bo
 			k.Left = max(k.Left, n.Left)
 		}
 	}
-	k.Owner, k.Holder, k.Age = before.Owner, before.Holder, before.Age
+	had := before.Holding
+	if had.State == Unclear {
+		had = before.perhaps
+	}
+	k.Owner, k.Holder, k.Age = had.Owner, had.Holder, had.Age
 	return k, count >= s.Need
 }
 

@@ -33,9 +33,9 @@ func matches(prefix, key string) bool {
 	})
 }
 
-// List returns the locks that a majority of the nodes has for one holder, and whose keys begin with
-// prefix or match it as a pattern. The list is complete if a majority has shown all the keys that
-// the Redis user may read. Other nodes have a Warning or an Error.
+// List returns the locks that a majority of the nodes has for one holder, or may have, and whose keys
+// begin with prefix or match it as a pattern. The list is complete if a majority has shown all the
+// keys that the Redis user may read. Other nodes have a Warning or an Error.
 func (d *Deployment) List(ctx context.Context, prefix string) (s Status, complete bool) {
 	members, all := d.group.Check(ctx)
 	s = d.status(members, all)
@@ -58,8 +58,16 @@ func (d *Deployment) List(ctx context.Context, prefix string) (s Status, complet
 	s.Keys = []Key{}
 	for part := range slices.Chunk(slices.Compact(names), 8*lookKeys) { // what each node says takes memory
 		for _, k := range d.keys(ctx, s, part, false) {
+			for i, on := range k.Nodes {
+				if n := &s.Nodes[i]; !on.shown && shown.Has(n.at.Index) {
+					n.Warning = "does not show its keys: " + on.Error
+					shown = shown.Without(quorum.Set(0).With(n.at.Index))
+				}
+			}
 			if k.State == Held {
-				k.Nodes = nil
+				k.Nodes = nil // they agree
+			}
+			if k.MayBeHeld() {
 				s.Keys = append(s.Keys, k)
 			}
 		}

@@ -37,11 +37,15 @@ func (c *call) extend(keep time.Duration) error {
 		return unprinted
 	}
 	_, err = l.ExtendTicket(ctx, old, redlock.Extension{For: keep, Shorten: c.flags.Changed("for"), Save: save})
+	advice := "go on with the old ticket"
+	if err != nil && !c.takenBack(l, err) {
+		advice = "if the old ticket does not work any more, redlock unlock --force frees the key"
+	}
 	switch {
 	case unprinted != nil:
-		return failure(fmt.Errorf("no new ticket: %w; go on with the old one", unprinted))
+		return failure(fmt.Errorf("no new ticket: %w; %s", unprinted, advice))
 	case errors.Is(err, redlock.ErrNoQuorum), errors.Is(err, redlock.ErrExpired):
-		return failure(fmt.Errorf("%w; go on with the old ticket", withAdvice(err)))
+		return failure(fmt.Errorf("%w; %s", withAdvice(err), advice))
 	}
 	return lockFailure(err)
 }

@@ -40,7 +40,10 @@ func (f *lockFlags) lock(c *call) error {
 		return lockFailure(err)
 	}
 	t := ticket{Key: lease.Key(), Fence: lease.Fence(), Left: float64(cmp.Or(*f.keep, lease.TTL()).Milliseconds())}
-	if t.Ticket, err = lease.DetachFor(c.ctx, *f.keep); err != nil { // the lock is released
+	if t.Ticket, err = lease.DetachFor(c.ctx, *f.keep); err != nil {
+		if !c.takenBack(l, err) {
+			return failure(fmt.Errorf("%w; %s", withAdvice(err), mayStayLocked(t.Key)))
+		}
 		return lockFailure(err)
 	}
 	if err := c.printTicket(t); err != nil {
@@ -70,7 +73,11 @@ func (f *lockFlags) acquire(c *call, l *redlock.Locker) (*redlock.Lease, error) 
 func giveUp(ctx context.Context, l *redlock.Locker, t ticket, why error) error {
 	_, err := l.UnlockTicket(ctx, t.Ticket)
 	if err != nil && !errors.Is(err, redlock.ErrLost) {
-		return fmt.Errorf("no ticket: %w; %q may stay locked, until redlock unlock --force frees it: %s", why, t.Key, message(err))
+		return fmt.Errorf("no ticket: %w; %s: %s", why, mayStayLocked(t.Key), message(err))
 	}
 	return fmt.Errorf("no ticket: %w; %q is unlocked again", why, t.Key)
+}
+
+func mayStayLocked(key string) string {
+	return fmt.Sprintf("%q may stay locked, until redlock unlock --force frees it", key)
 }

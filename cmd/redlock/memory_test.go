@@ -25,21 +25,29 @@ type world struct {
 
 // inWorld runs test with five nodes. init are the flags of redlock init.
 func inWorld(t *testing.T, test func(w *world), init ...string) {
+	setUpWorlds(t)
+	synctest.Test(t, func(t *testing.T) { test(newWorld(t, init...)) })
+}
+
+// setUpWorlds gives this process the environment of all worlds, until the test ends.
+func setUpWorlds(t *testing.T) {
 	t.Setenv("REDLOCK_ADDRS", "a,b,c")
 	stdin := os.Stdin
 	os.Stdin = nil // a verb would ask questions on an inherited terminal
 	t.Cleanup(func() { os.Stdin = stdin })
-	synctest.Test(t, func(t *testing.T) {
-		w := &world{T: t}
-		for _, name := range "abcde" {
-			n := memory.New(string(name) + ":6379")
-			t.Cleanup(n.Close)
-			w.nodes = append(w.nodes, n)
-		}
-		w.ctx = context.WithValue(t.Context(), dialerKey{}, inspect.Dialer(w.dial))
-		w.must(append([]string{"init"}, init...)...)
-		test(w)
-	})
+}
+
+// newWorld returns a world within the bubble of t.
+func newWorld(t *testing.T, init ...string) *world {
+	w := &world{T: t}
+	for _, name := range "abcde" {
+		n := memory.New(string(name) + ":6379")
+		t.Cleanup(n.Close)
+		w.nodes = append(w.nodes, n)
+	}
+	w.ctx = context.WithValue(t.Context(), dialerKey{}, inspect.Dialer(w.dial))
+	w.must(append([]string{"init"}, init...)...)
+	return w
 }
 
 func (w *world) dial(ctx context.Context, network, addr string) (net.Conn, error) {

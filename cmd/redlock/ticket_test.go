@@ -29,9 +29,18 @@ func (fullDisk) Write([]byte) (int, error) { return 0, syscall.ENOSPC }
 
 // unread returns an output that nobody reads until the test ends.
 func (w *world) unread() io.Writer {
-	reader, writer := io.Pipe()
-	w.Cleanup(func() { _ = reader.Close() })
-	return writer
+	ended := make(unreadPipe)
+	w.Cleanup(func() { close(ended) })
+	return ended
+}
+
+// unreadPipe blocks until it is closed. A second writer of an [io.Pipe] would wait for a mutex, and
+// so stop fake time.
+type unreadPipe chan struct{}
+
+func (p unreadPipe) Write([]byte) (int, error) {
+	<-p
+	return 0, io.ErrClosedPipe
 }
 
 // interrupted returns a context for a command line that is interrupted after d.

@@ -1,0 +1,327 @@
+package main
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/inspect"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+const (
+	tableKey    = "deploy/eu"
+	latency     = time.Millisecond // of each way to a node
+	waitTime    = 3 * time.Second  // for which an operation waits for a lock
+	outageTime  = redlock.DefaultTTL + 2*time.Second
+	jobTime     = time.Minute // for which a job of Once keeps its key
+	ticketTime  = 10 * time.Minute
+	maxTTL      = redlock.DefaultTTL
+	restartWait = maxTTL * 6 / 5
+)
+
+// cell is one operation in one trouble, in a world of its own.
+type cell struct {
+	*world
+	op   operation
+	harm harm // of the trouble
+
+	process process         // runs the operation
+	output  resultOutput    // of the process
+	log     io.Writer       // of the process
+	own     *redlock.Locker // of the process; see locker
+	rival   *redlock.Locker // of another process, which has only the troubles of the nodes
+
+	lease        *redlock.Lease // of the process
+	rivalsLease  *redlock.Lease
+	ticket       string
+	until        time.Time // the ticket or the finished job has the lock at least until then
+	fence        uint64    // the largest so far
+	releasesSoon bool      // the rival unlocks soon after the operation has begun
+	changed      bool      // the nodes are b, c and d
+	said         string    // what the operation's error says
+
+	troubled  string             // the names of the nodes that a trouble has struck
+	otherKeys map[nodeKey]string // the keys of other programs, with what describe has returned
+}
+
+func newCell(t *testing.T, op operation) *cell {
+	c := &cell{world: newWorld(t, "--max-ttl", maxTTL.String()), op: op, log: io.Discard, otherKeys: make(map[nodeKey]string)}
+	if op.on.try == nil {
+		c.op.on = oneKey
+	}
+	for _, n := range c.nodes {
+		n.Slow(latency, 0)
+	}
+	c.process.network = c.dial
+	c.rival = c.newLocker(c.dial, io.Discard)
+	return c
+}
+
+func (c *cell) newLocker(dialer inspect.Dialer, log io.Writer) *redlock.Locker {
+	logger := slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
+	d, err := dialer.Open([]string{"a:6379", "b:6379", "c:6379"}, redlock.Config{Logger: logger})
+	c.need(err)
+	defer d.Close()
+	l, err := d.Dial()
+	c.need(err)
+	c.Cleanup(func() { _ = l.Close() })
+	return l
+}
+
+// locker returns the locker of the process.
+func (c *cell) locker() *redlock.Locker {
+	if c.own == nil {
+		c.own = c.newLocker(c.process.dial, c.log)
+	}
+	return c.own
+}
+
+// need ends the cell if a step has failed that no trouble may harm.
+func (c *cell) need(err error) {
+	c.Helper()
+	if err != nil {
+		c.Fatal(err)
+	}
+}
+
+// within returns a context that ends after d.
+func (c *cell) within(d time.Duration) context.Context {
+	ctx, cancel := context.WithTimeout(c.Context(), d)
+	c.Cleanup(cancel)
+	return ctx
+}
+
+func (c *cell) strike(trouble func(*cell)) {
+	if trouble != nil {
+		trouble(c)
+	}
+}
+
+// operate runs the operation. The trouble strikes after at, even if the operation has ended by then.
+func (c *cell) operate(trouble func(*cell), at time.Duration) error {
+	struck := make(chan struct{})
+	time.AfterFunc(at, func() {
+		c.strike(trouble)
+		close(struck)
+	})
+	if c.releasesSoon {
+		time.AfterFunc(waitTime/10, func() { _ = c.rivalsLease.Unlock(c.Context()) })
+	}
+	err := c.op.do(c)
+	<-struck
+	c.said = fmt.Sprint(err)
+	return err
+}
+
+// newHolder checks that a holder has a larger fence than all before.
+func (c *cell) newHolder(fence uint64) {
+	c.Helper()
+	if fence <= c.fence {
+		c.Errorf("got the fence %d after %d", fence, c.fence)
+	}
+	c.fence = fence
+}
+
+// checkBlame checks the error of an operation that a trouble has made fail. It must not claim that
+// the lock is another one's or lost, and it must name a node that has the trouble.
+func (c *cell) checkBlame(err error) {
+	if errors.Is(err, redlock.ErrHeld) || errors.Is(err, redlock.ErrLost) && !c.hasLostLease() {
+		c.Errorf("the error is not true")
+	}
+	if c.troubled == "" || c.hasLostLease() {
+		return
+	}
+	named := func(name rune) bool { return strings.Contains(err.Error(), string(name)+":6379") }
+	if !strings.ContainsFunc(c.troubled, named) {
+		c.Errorf("the error names none of the nodes %q", c.troubled)
+	}
+}
+
+func (c *cell) hasLostLease() bool {
+	return c.harm == outage && errors.Is(c.lease.Err(), redlock.ErrLost)
+}
+
+// judgeUnprinted is judge for an operation whose output has failed. A ticket that nobody has got
+// must not have the lock. All else stays done.
+func (c *cell) judgeUnprinted(err error) state {
+	if err == nil || !strings.Contains(err.Error(), "no space left") && !strings.Contains(err.Error(), "nobody read") {
+		c.Errorf("the error does not say that the output has failed")
+	}
+	if c.op.then.ticket {
+		return c.op.given
+	}
+	return c.op.then
+}
+
+// checkNothingLeft checks that no node has the lock when all processes have ended, the operator has
+// run redlock doctor, and leases have expired. All keys of other programs must be as they were.
+func (c *cell) checkNothingLeft() {
+	_ = c.rival.Close()
+	if c.own != nil {
+		_ = c.own.Close()
+	}
+	if left := c.keysLeft(restartWait); len(left) > 0 {
+		time.Sleep(restartWait)
+		doctor := c.run("doctor")
+		if left = c.keysLeft(restartWait); len(left) > 0 {
+			c.Errorf("left behind: %v, after %+v", left, doctor)
+		}
+	}
+	for key, was := range c.otherKeys {
+		if is := key.describe(); is != was {
+			c.Errorf("another program's key was %s, and is %s", was, is)
+		}
+	}
+}
+
+// keysLeft describes the keys of the lock that the deployment's nodes keep for longer than d.
+func (c *cell) keysLeft(d time.Duration) (left []string) {
+	for _, n := range c.members() {
+		for _, name := range c.op.on.keys {
+			key := nodeKey{n, name}
+			if _, other := c.otherKeys[key]; !other && key.left() > d {
+				left = append(left, key.describe())
+			}
+		}
+	}
+	return left
+}
+
+// target is what an operation locks.
+type target struct {
+	keys []string // on the nodes
+	try  func(ctx context.Context, l *redlock.Locker) (*redlock.Lease, error)
+}
+
+var (
+	oneKey = target{[]string{tableKey}, func(ctx context.Context, l *redlock.Locker) (*redlock.Lease, error) {
+		return l.TryLock(ctx, tableKey)
+	}}
+	twoKeys = target{[]string{tableKey, "deploy/us"}, func(ctx context.Context, l *redlock.Locker) (*redlock.Lease, error) {
+		return l.TryLockAll(ctx, tableKey, "deploy/us")
+	}}
+	slot = target{[]string{node.SlotKey(tableKey, 0)}, func(ctx context.Context, l *redlock.Locker) (*redlock.Lease, error) {
+		return l.Semaphore(tableKey, 1).TryAcquire(ctx)
+	}}
+)
+
+// verb runs a command line in the process, and reads what it prints with --json into result. The
+// user interrupts it after a minute.
+func (c *cell) verb(result any, args ...string) error {
+	ctx := context.WithValue(c.within(time.Minute), dialerKey{}, inspect.Dialer(c.process.dial))
+	var stdout, stderr lines
+	code := execute(ctx, append(args, "--json"), io.MultiWriter(&c.output, &stdout), io.MultiWriter(&stderr, c.log))
+	if printed := stdout.String(); printed != "" {
+		c.need(json.Unmarshal([]byte(printed), result))
+	}
+	switch code {
+	case exitPass:
+		return nil
+	case exitFail:
+		return verbError(stderr.String() + stdout.String())
+	}
+	c.Fatalf("got exit code %d: %s", code, &stderr)
+	return nil
+}
+
+// verbError is what a verb has printed that has failed.
+type verbError string
+
+func (e verbError) Error() string { return string(e) }
+
+// Is reports whether the last line has the text of an error of the library.
+func (e verbError) Is(target error) bool {
+	all := strings.Split(strings.TrimSpace(string(e)), "\n")
+	return strings.Contains(all[len(all)-1], strings.TrimPrefix(target.Error(), "redlock: "))
+}
+
+// resultOutput is where the process puts a result. The zero value takes everything.
+type resultOutput struct {
+	w      io.Writer // one that fails or blocks, or nil
+	failed atomic.Bool
+}
+
+func (o *resultOutput) Write(p []byte) (int, error) {
+	o.failed.Store(o.w != nil)
+	return cmp.Or(o.w, io.Discard).Write(p)
+}
+
+// process is the connections of the process that runs the operation. They do not show that they
+// were reset before they are used, as behind a gateway. It is safe for concurrent use.
+//
+// In fake time, no goroutine can be stopped. So a process that is paused only sends and receives
+// nothing; its timers go on.
+type process struct {
+	network inspect.Dialer
+
+	mu       sync.Mutex // guards the fields below
+	paused   time.Time  // until then
+	requests []request
+}
+
+// request is something that the process has sent.
+type request struct {
+	at       time.Time
+	namesKey bool
+}
+
+func (p *process) dial(ctx context.Context, network, addr string) (net.Conn, error) {
+	p.awaitEndOfPause()
+	conn, err := p.network(ctx, network, addr)
+	if err != nil {
+		return nil, err
+	}
+	return processConn{conn, p}, nil
+}
+
+func (p *process) pause(d time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.paused = time.Now().Add(d)
+}
+
+func (p *process) awaitEndOfPause() {
+	p.mu.Lock()
+	left := time.Until(p.paused)
+	p.mu.Unlock()
+	time.Sleep(left)
+}
+
+func (p *process) sentSince(t time.Time) []request {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(p.requests), func(r request) bool { return r.at.Before(t) })
+}
+
+type processConn struct {
+	net.Conn
+	process *process
+}
+
+func (c processConn) Read(b []byte) (int, error) {
+	defer c.process.awaitEndOfPause()
+	return c.Conn.Read(b)
+}
+
+func (c processConn) Write(b []byte) (int, error) {
+	p := c.process
+	p.awaitEndOfPause()
+	p.mu.Lock()
+	p.requests = append(p.requests, request{time.Now(), bytes.Contains(b, []byte(tableKey))})
+	p.mu.Unlock()
+	return c.Conn.Write(b)
+}

@@ -1,0 +1,139 @@
+package main
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file has what the columns of TestTable do. Nodes are named by their letters, as in "ab".
+
+// onEach returns a trouble that strikes each of some nodes.
+func onEach(names string, strike func(c *cell, n *memory.Node)) func(*cell) {
+	return func(c *cell) {
+		c.troubled += names
+		for _, name := range names {
+			strike(c, c.nodes[name-'a'])
+		}
+	}
+}
+
+func fault(f memory.Fault, names string) func(*cell) {
+	return onEach(names, func(_ *cell, n *memory.Node) { n.SetFault(f) })
+}
+
+// only ends the troubles so far. When leases have been extended once, it strikes other nodes.
+func only(f memory.Fault, names string) func(*cell) {
+	return func(c *cell) {
+		heal(c)
+		time.Sleep(redlock.DefaultTTL / 2)
+		fault(f, names)(c)
+	}
+}
+
+// lasting returns a trouble that ends after d.
+func lasting(d time.Duration, trouble func(*cell)) func(*cell) {
+	return func(c *cell) {
+		trouble(c)
+		time.AfterFunc(d, c.mendNodes)
+	}
+}
+
+// heal ends all troubles, and gives clients the time to notice.
+func heal(c *cell) {
+	c.mendNodes()
+	c.output.w = nil
+	c.process.awaitEndOfPause()
+	time.Sleep(2 * time.Second)
+}
+
+func (c *cell) mendNodes() {
+	for _, n := range c.nodes {
+		n.SetFault(memory.Healthy)
+		n.SetFull(false)
+	}
+}
+
+const withData, empty = false, true
+
+func restart(forget bool, names string) func(*cell) {
+	return onEach(names, func(_ *cell, n *memory.Node) { n.Restart(forget) })
+}
+
+func fillMemory(names string) func(*cell) {
+	return onEach(names, func(_ *cell, n *memory.Node) { n.SetFull(true) })
+}
+
+func reset(names string) func(*cell) {
+	return onEach(names, func(_ *cell, n *memory.Node) { n.Reset() })
+}
+
+// far puts nodes on another continent.
+func far(names string) func(*cell) {
+	return onEach(names, func(_ *cell, n *memory.Node) { n.Slow(75*time.Millisecond, 150*time.Millisecond) })
+}
+
+func pause(d time.Duration) func(*cell) {
+	return func(c *cell) { c.process.pause(d) }
+}
+
+func unreadLog(c *cell)     { c.log = c.unread() }
+func failingLog(c *cell)    { c.log = fullDisk{} }
+func unreadOutput(c *cell)  { c.output.w = c.unread() }
+func failingOutput(c *cell) { c.output.w = fullDisk{} }
+
+// otherKeys stores data of other programs, under keys that begin as that of the lock does.
+func otherKeys(names string) func(*cell) {
+	return onEach(names, func(c *cell, n *memory.Node) {
+		c.need(n.Set(tableKey+":setting", "on"))
+		c.need(n.Set(tableKey+":session", "9b1deb4d-3b7d-4bad-9bdd-2b0d7b3dcb6d"))
+		n.SetTTL(tableKey+":session", time.Hour)
+		n.HSet(tableKey+":cart", "apples", "3")
+		n.SetTTL(tableKey+":cart", time.Hour)
+		for _, suffix := range []string{":setting", ":session", ":cart"} {
+			c.noteOtherKey(nodeKey{n, tableKey + suffix})
+		}
+	})
+}
+
+// otherValue stores data of another program under the key of the lock.
+func otherValue(names string) func(*cell) {
+	return onEach(names, func(c *cell, n *memory.Node) {
+		c.need(n.Set(c.op.on.keys[0], "another program's"))
+		c.noteOtherKey(nodeKey{n, c.op.on.keys[0]})
+	})
+}
+
+func (c *cell) noteOtherKey(key nodeKey) { c.otherKeys[key] = key.describe() }
+
+// nodeKey is a key on one node.
+type nodeKey struct {
+	node *memory.Node
+	name string
+}
+
+// forever is what a key has left that does not expire.
+const forever = 100 * 365 * 24 * time.Hour
+
+// left returns for how long the node keeps the key.
+func (k nodeKey) left() time.Duration {
+	if !k.node.Exists(k.name) {
+		return 0
+	}
+	if ttl := k.node.TTL(k.name); ttl != 0 {
+		return ttl
+	}
+	return forever
+}
+
+// describe returns a text that stays the same while nobody changes the key.
+func (k nodeKey) describe() string {
+	value, _ := k.node.Get(k.name) // empty for other types
+	text := fmt.Sprintf("%s on %s: %s %q", k.name, k.node.Name, k.node.Type(k.name), value)
+	if left := k.left(); left != forever {
+		text += " until " + time.Now().Add(left).Round(time.Second).Format(time.TimeOnly)
+	}
+	return text
+}

@@ -1,0 +1,200 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/inspect"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file has what the rows of TestTable do. Each function checks what only its operation returns.
+
+// got keeps the lease of the process.
+func (c *cell) got(lease *redlock.Lease, err error) error {
+	if err == nil {
+		c.lease = lease
+		c.newHolder(lease.Fence())
+	}
+	return err
+}
+
+// gotTicket keeps a ticket that was asked for at the time began, and is good for d.
+func (c *cell) gotTicket(text string, began time.Time, d time.Duration) {
+	c.ticket = text
+	c.until = began.Add(d)
+}
+
+func lock(c *cell) error { return c.got(c.locker().Lock(c.within(waitTime), tableKey)) }
+func try(c *cell) error  { return c.got(c.op.on.try(c.Context(), c.locker())) }
+
+func lockAll(c *cell) error { return c.got(c.locker().LockAll(c.within(waitTime), c.op.on.keys...)) }
+
+func acquire(c *cell) error {
+	return c.got(c.locker().Semaphore(tableKey, 1).Acquire(c.within(waitTime)))
+}
+
+// work is what a holder does: nobody else gets the lock meanwhile.
+func (c *cell) work(ctx context.Context) error {
+	c.lease = redlock.FromContext(ctx)
+	c.newHolder(c.lease.Fence())
+	if _, err := c.rival.TryLock(c.Context(), tableKey); err == nil {
+		c.Error("two holders")
+	}
+	return c.lease.Err()
+}
+
+func do(c *cell) error {
+	return c.locker().Do(c.within(waitTime), tableKey, func(ctx context.Context, _ *redlock.Lease) error { return c.work(ctx) })
+}
+
+func elect(c *cell) error {
+	return c.locker().Elect(c.within(waitTime), tableKey, func(ctx context.Context, _ uint64) error { return c.work(ctx) })
+}
+
+func once(c *cell) error {
+	began := time.Now()
+	return c.locker().Once(c.Context(), tableKey, jobTime, func(ctx context.Context) error {
+		c.until = began.Add(jobTime)
+		return c.work(ctx)
+	})
+}
+
+func leader(c *cell) error {
+	owner, err := c.locker().Leader(c.Context(), tableKey)
+	if err == nil && owner != c.rivalsLease.Owner() {
+		c.Errorf("got the leader %q, want %q", owner, c.rivalsLease.Owner())
+	}
+	return err
+}
+
+func extendLease(c *cell) error { return c.lease.Extend(c.Context()) }
+func unlockLease(c *cell) error { return c.lease.Unlock(c.Context()) }
+func giveBack(c *cell) error    { return c.lease.Return(c.Context()) }
+func resume(c *cell) error      { return c.got(c.locker().Resume(c.Context(), c.ticket)) }
+
+// closeLocker takes it for a success if Close names one node, and that has a trouble.
+func closeLocker(c *cell) error {
+	err := c.locker().Close()
+	if failed, ok := errors.AsType[*redlock.QuorumError](err); ok && len(failed.NodeErrors()) == 1 {
+		c.checkBlame(err)
+		return nil
+	}
+	return err
+}
+
+// wanted lets another process wait, of which the holder has to hear.
+func wanted(c *cell) error {
+	heard := c.lease.Wanted()
+	_, err := c.rival.Lock(c.within(waitTime), tableKey)
+	select {
+	case <-heard:
+		return nil
+	default:
+		return fmt.Errorf("the holder has not heard of: %v", err)
+	}
+}
+
+func detach(c *cell) error {
+	began := time.Now()
+	text, err := c.lease.Detach(c.Context())
+	c.gotTicket(text, began, redlock.DefaultTTL*4/5)
+	return err
+}
+
+func detachFor(c *cell) error {
+	began := time.Now()
+	text, err := c.lease.DetachFor(c.Context(), ticketTime)
+	c.gotTicket(text, began, ticketTime)
+	return err
+}
+
+func extendTicket(c *cell) error {
+	began := time.Now()
+	save := func(t redlock.Ticket) error { return write(c.within(time.Second), &c.output, []byte(t.Text)) }
+	t, err := c.locker().ExtendTicket(c.Context(), c.ticket, redlock.Extension{For: 2 * ticketTime, Save: save})
+	if err == nil {
+		c.gotTicket(t.Text, began, 2*ticketTime)
+		c.newHolder(t.Fence)
+	}
+	return err
+}
+
+func unlockTicket(c *cell) error {
+	_, err := c.locker().UnlockTicket(c.Context(), c.ticket)
+	return err
+}
+
+func check(c *cell) error {
+	_, err := c.locker().Check(c.Context())
+	return err
+}
+
+func nodesOfLocker(c *cell) error {
+	nodes, err := c.locker().Nodes(c.Context())
+	if err == nil && !slices.Equal(nodes.Addrs, []string{"a:6379", "b:6379", "c:6379"}) {
+		c.Errorf("got the nodes %+v", nodes)
+	}
+	return err
+}
+
+func initLocker(c *cell) error { return c.locker().Init(c.Context()) }
+
+// ticketVerb runs a verb that prints a ticket for d.
+func (c *cell) ticketVerb(d time.Duration, args ...string) error {
+	began := time.Now()
+	var t ticket
+	err := c.verb(&t, append(args, "--for", d.String())...)
+	if err == nil {
+		c.gotTicket(t.Ticket, began, d)
+		c.newHolder(t.Fence)
+	}
+	return err
+}
+
+func redlockLock(c *cell) error {
+	return c.ticketVerb(ticketTime, "lock", "--wait", waitTime.String(), tableKey)
+}
+func redlockExtend(c *cell) error { return c.ticketVerb(2*ticketTime, "extend", c.ticket) }
+func redlockUnlock(c *cell) error { return c.verb(&ticket{}, "unlock", c.ticket) }
+func redlockInit(c *cell) error   { return c.verb(&inspect.Status{}, "init") }
+func redlockDoctor(c *cell) error { return c.verb(&struct{}{}, "doctor") }
+func redlockNodes(c *cell) error  { return c.verb(&struct{}{}, "nodes") }
+
+func redlockForce(c *cell) error {
+	var k inspect.Key
+	err := c.verb(&k, "unlock", "--force", tableKey)
+	if err == nil && k.Holder == "" && !k.Over && c.said == "" { // and not when it is repeated
+		c.Errorf("it does not say whose lease it has ended: %+v", k)
+	}
+	return err
+}
+
+func redlockStatus(c *cell) error {
+	var s inspect.Status
+	err := c.verb(&s, "status", tableKey)
+	for _, k := range s.Keys {
+		if k.State == inspect.Free || err == nil && k.State != inspect.Held {
+			c.Errorf("got %+v", k)
+		}
+	}
+	return err
+}
+
+func redlockList(c *cell) error {
+	var s inspect.Status
+	err := c.verb(&s, "list")
+	if err == nil && (len(s.Keys) != 1 || s.Keys[0].Key != tableKey) {
+		c.Errorf("got the locks %+v", s.Keys)
+	}
+	return err
+}
+
+// redlockNodesSet replaces the node a, which most troubles strike.
+func redlockNodesSet(c *cell) error {
+	c.changed = true
+	return c.verb(&struct{}{}, "nodes", "set", "b:6379,c:6379,d:6379")
+}

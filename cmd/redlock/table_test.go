@@ -1,0 +1,320 @@
+package main
+
+import (
+	"errors"
+	"flag"
+	"reflect"
+	"runtime/debug"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/redis/go-redis/v9/logging"
+	"github.com/spf13/cobra"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file is a table: each operation of the library and of the command is a row, and each
+// ordinary trouble is a column. A cell makes what is given, lets the trouble strike, runs the
+// operation, and checks its error and who has the lock. One cell runs by
+//
+//	go test ./cmd/redlock -run 'Table/redlock_extend$/one_node_hangs_during'
+//
+// The files beside this one have what rows and columns do, the states of a lock, and the cell.
+
+var everyMoment = flag.Bool("every-moment", false, "let troubles of TestTable strike at every request of an operation")
+
+// operation is a row.
+type operation struct {
+	// name begins with the method or verb. A comma may follow, and then a case of it.
+	name  string
+	on    target // the zero target is one key
+	given state
+	do    func(c *cell) error
+	want  error // what do returns if it bears the trouble
+	then  state // what holds then
+	bears harm  // the worst with which do returns want
+	// failed is what holds after a worse trouble has made do fail, and has ended.
+	failed state
+	// repeats says that do sends a release again whose reply was lost. That counts as done, because
+	// nobody can tell what the first one has found.
+	repeats bool
+}
+
+var operations = []operation{
+	{name: "Locker.Lock", given: free, do: lock, then: leased, bears: twoNodes, failed: free},
+	{name: "Locker.Lock, held", given: rivals, do: lock, want: redlock.ErrHeld, then: rivals, bears: twoNodes, failed: rivals},
+	{name: "Locker.Lock, released soon", given: rivalsBriefly, do: lock, then: leased, bears: twoNodes, failed: free},
+	{name: "Locker.TryLock", given: free, do: try, then: leased, bears: twoNodes, failed: free},
+	{name: "Locker.TryLock, held", given: rivals, do: try, want: redlock.ErrHeld, then: rivals, bears: twoNodes, failed: rivals},
+	{name: "Locker.Do", given: free, do: do, then: free, bears: twoNodes, failed: free},
+	{name: "Locker.LockAll", on: twoKeys, given: rivalsBriefly, do: lockAll, then: leased, bears: twoNodes, failed: free},
+	{name: "Locker.TryLockAll", on: twoKeys, given: free, do: try, then: leased, bears: twoNodes, failed: free},
+	{name: "Semaphore.Acquire", on: slot, given: rivalsBriefly, do: acquire, then: leased, bears: twoNodes, failed: free},
+	{name: "Semaphore.TryAcquire", on: slot, given: free, do: try, then: leased, bears: twoNodes, failed: free},
+	{name: "Locker.Elect", given: free, do: elect, then: free, bears: twoNodes, failed: free},
+	{name: "Locker.Leader", given: rivals, do: leader, then: rivals, bears: twoNodes, failed: rivals},
+	{name: "Locker.Once", given: free, do: once, then: finished, bears: twoNodes, failed: finishedOrFree},
+	{name: "Locker.Once, has run", given: finished, do: once, want: redlock.ErrHeld, then: finished, bears: twoNodes, failed: finished},
+
+	{name: "Lease.Extend", given: leased, do: extendLease, then: leased, bears: twoNodes, failed: leased},
+	{name: "Lease.Wanted", given: leased, do: wanted, then: leased, bears: twoNodes, failed: leased},
+	{name: "Lease.Unlock", given: leased, do: unlockLease, then: free, bears: twoNodes, failed: free},
+	{name: "Lease.Unlock, lost", given: lost, do: unlockLease, want: redlock.ErrLost, then: rivals, bears: outage},
+	{name: "Lease.Detach", given: leased, do: detach, then: ticketed, bears: twoNodes, failed: free},
+	{name: "Lease.DetachFor", given: leased, do: detachFor, then: ticketed, bears: twoNodes, failed: free},
+	{name: "Lease.DetachFor, lost", given: lost, do: detachFor, want: redlock.ErrLost, then: rivals, bears: outage},
+	{name: "Lease.Return", given: resumed, do: giveBack, then: ticketed, bears: twoNodes, failed: ticketed},
+	{name: "Locker.Close", given: leased, do: closeLocker, then: free, bears: twoNodes, failed: expiring},
+
+	{name: "Locker.Resume", given: ticketed, do: resume, then: leased, bears: oneNode, failed: ticketed},
+	{name: "Locker.Resume, used", given: used, do: resume, want: redlock.ErrLost, then: rivals, bears: twoNodes, failed: rivals},
+	{name: "Locker.ExtendTicket", given: ticketed, do: extendTicket, then: ticketed, bears: oneNode, failed: ticketed},
+	{name: "Locker.UnlockTicket", given: ticketed, do: unlockTicket, then: free, bears: twoNodes, failed: repeatable},
+
+	{name: "Locker.Check", given: rivals, do: check, then: rivals, bears: twoNodes, failed: rivals},
+	{name: "Locker.Nodes", given: rivals, do: nodesOfLocker, then: rivals, bears: twoNodes, failed: rivals},
+	{name: "Locker.Init", given: rivals, do: initLocker, then: rivals, bears: harmless, failed: rivals},
+
+	{name: "redlock lock", given: free, do: redlockLock, then: ticketed, bears: twoNodes, failed: free},
+	{name: "redlock lock, held", given: ticketed, do: redlockLock, want: redlock.ErrHeld, then: ticketed, bears: twoNodes, failed: ticketed},
+	{name: "redlock extend", given: ticketed, do: redlockExtend, then: ticketed, bears: oneNode, failed: ticketed},
+	{name: "redlock unlock", given: ticketed, do: redlockUnlock, then: free, bears: twoNodes, failed: repeatable},
+	{name: "redlock unlock, used", given: used, do: redlockUnlock, want: redlock.ErrLost, then: rivals, bears: twoNodes, failed: rivals, repeats: true},
+	{name: "redlock unlock, a lease by force", given: rivals, do: redlockForce, then: forced, bears: twoNodes, failed: repeatable},
+	{name: "redlock unlock, a ticket by force", given: ticketed, do: redlockForce, then: forced, bears: twoNodes, failed: repeatable},
+	{name: "redlock status", given: ticketed, do: redlockStatus, then: ticketed, bears: oneNode, failed: ticketed},
+	{name: "redlock list", given: ticketed, do: redlockList, then: ticketed, bears: twoNodes, failed: ticketed},
+	{name: "redlock nodes", given: rivals, do: redlockNodes, then: rivals, bears: twoNodes, failed: rivals},
+	{name: "redlock init", given: ticketed, do: redlockInit, then: ticketed, bears: harmless, failed: ticketed},
+	{name: "redlock doctor", given: ticketed, do: redlockDoctor, then: ticketed, bears: harmless, failed: ticketed},
+	{name: "redlock nodes set, with a lease", given: rivals, do: redlockNodesSet, then: rivals, bears: twoNodes, failed: repeatable},
+	{name: "redlock nodes set, with a ticket", given: ticketed, do: redlockNodesSet, then: ticketed, bears: twoNodes, failed: repeatable},
+}
+
+// harm is how bad a trouble is. An operation that does not bear it must fail, unless the trouble
+// strikes during the operation: that may be too late, or be over in time.
+type harm int
+
+const (
+	harmless harm = iota
+	oneNode       // one node of three does not help
+	twoNodes      // and another one has missed what was given
+	allNodes      // no majority helps
+	outage        // for so long that leases may be lost
+)
+
+// trouble is a column. It lasts until the cell has checked who has the lock, unless it ends itself.
+type trouble struct {
+	name   string
+	harm   harm
+	first  func(c *cell) // strikes before what is given is made
+	before func(c *cell) // strikes before the operation
+	during func(c *cell) // strikes while a request or its reply is on its way
+	after  func(c *cell)
+}
+
+var troubles = []trouble{
+	{name: "none"},
+	{name: "one node is down all the time", harm: oneNode, first: fault(memory.Cut, "a")},
+	{name: "one node was down", first: fault(memory.Cut, "a"), before: heal},
+	{name: "one node is down before", harm: oneNode, before: fault(memory.Cut, "a")},
+	{name: "one node hangs before", harm: oneNode, before: fault(memory.Hung, "a")},
+	{name: "one node hangs during", harm: oneNode, during: fault(memory.Hung, "a")},
+	{name: "one node is down after", after: fault(memory.Cut, "a")},
+	{name: "another node is down each time", harm: twoNodes, first: only(memory.Cut, "a"), before: only(memory.Cut, "b"), after: only(memory.Cut, "c")},
+	{name: "another node hangs each time", harm: twoNodes, first: only(memory.Hung, "a"), before: only(memory.Hung, "b"), after: only(memory.Hung, "c")},
+
+	{name: "one node restarts with data before", harm: oneNode, before: restart(withData, "a")},
+	{name: "one node restarts empty before", harm: oneNode, before: restart(empty, "a")},
+	{name: "one node restarts empty during", harm: oneNode, during: restart(empty, "a")},
+	{name: "one node restarts empty after", after: restart(empty, "a")},
+	{name: "one node has no memory left", harm: oneNode, before: fillMemory("a")},
+
+	{name: "idle connections are reset", before: reset("abc")},
+	{name: "one connection is reset during", harm: oneNode, during: reset("a")},
+	{name: "all connections are reset during", harm: allNodes, during: reset("abc")},
+	{name: "replies of one node are lost", harm: oneNode, before: fault(memory.DropReplies, "a")},
+	{name: "replies of two nodes are lost during", harm: allNodes, during: lasting(2*time.Second, fault(memory.DropReplies, "ab"))},
+	{name: "two nodes are down before", harm: allNodes, before: fault(memory.Cut, "ab")},
+	{name: "two nodes hang for long during", harm: outage, during: lasting(outageTime, fault(memory.Hung, "ab"))},
+	{name: "two nodes hang during", harm: allNodes, during: lasting(2*time.Second, fault(memory.Hung, "ab"))},
+
+	{name: "one node is far", first: far("a")},
+	// redlock lock does not wait for the far node, which so misses the ticket.
+	{name: "one node is far and another is down", harm: twoNodes, first: far("b"), before: only(memory.Cut, "a")},
+	{name: "the process pauses briefly during", during: pause(300 * time.Millisecond)},
+	{name: "the process pauses for long during", harm: outage, during: pause(outageTime)},
+	{name: "the process pauses during", harm: allNodes, during: pause(2 * time.Second)},
+
+	{name: "other programs have keys", first: otherKeys("abc")},
+	{name: "another program has the key on one node", first: otherValue("a")},
+	{name: "nobody reads the log", harm: oneNode, first: unreadLog, before: fault(memory.Cut, "a")},
+	{name: "the log fails", harm: oneNode, first: failingLog, before: fault(memory.Cut, "a")},
+	{name: "nobody reads the output", before: unreadOutput},
+	{name: "the output fails", before: failingOutput},
+}
+
+// Whatever the operation and the trouble: the right one has the lock, the error is true, nothing is
+// left that nobody can undo, and the keys of other programs are as they were.
+func TestTable(t *testing.T) {
+	setUpWorlds(t)
+	logging.Disable()                  // as the command does
+	percent := debug.SetGCPercent(800) // worlds are garbage at once
+	t.Cleanup(func() { debug.SetGCPercent(percent) })
+	for _, op := range operations {
+		t.Run(op.name, func(t *testing.T) {
+			t.Parallel()
+			moments := momentsOf(t, op)
+			for _, tr := range troubles {
+				t.Run(tr.name, func(t *testing.T) {
+					if tr.during == nil {
+						runCell(t, op, tr, 0)
+						return
+					}
+					for _, at := range moments.in(tr) {
+						t.Run(at.String(), func(t *testing.T) { runCell(t, op, tr, at) })
+					}
+				})
+			}
+		})
+	}
+}
+
+// runCell runs one cell in a world of its own. at is when the trouble strikes during the operation.
+func runCell(t *testing.T, op operation, tr trouble, at time.Duration) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCell(t, op)
+		c.harm = tr.harm
+		c.strike(tr.first)
+		op.given.make(c)
+		c.strike(tr.before)
+		err := c.operate(tr.during, at)
+		holds := c.judge(tr, err)
+		c.strike(tr.after)
+		if holds.meanwhile != nil && tr.harm < allNodes {
+			holds.meanwhile(c)
+		}
+		heal(c)
+		holds.end(c)
+		c.checkNothingLeft()
+	})
+}
+
+// judge checks the operation's error, and returns what has to hold now.
+func (c *cell) judge(tr trouble, err error) state {
+	op := c.op
+	c.Logf("%s: %v", op.name, err)
+	switch {
+	case c.output.failed.Load():
+		return c.judgeUnprinted(err)
+	case errors.Is(err, op.want):
+		if tr.harm > op.bears && tr.during == nil {
+			c.Errorf("the operation has not noticed the trouble")
+		}
+		return op.then
+	case tr.harm <= op.bears:
+		c.Fatalf("want %v", op.want)
+	case err == nil && op.repeats && tr.during != nil:
+		return op.then
+	case err == nil:
+		c.Fatalf("want %v, or no quorum", op.want)
+	}
+	c.checkBlame(err)
+	return op.failed
+}
+
+// moments are when requests of an operation, or their replies, are on their way on a good day.
+type moments struct {
+	all   []time.Duration
+	ofKey []time.Duration // requests that name the key
+}
+
+func momentsOf(t *testing.T, op operation) moments {
+	var all, ofKey []time.Duration
+	synctest.Test(t, func(t *testing.T) {
+		c := newCell(t, op)
+		op.given.make(c)
+		began := time.Now()
+		_ = c.operate(nil, 0) // the first column checks it
+		for _, r := range c.process.sentSince(began) {
+			at := r.at.Sub(began)
+			all = append(all, at+latency/2, at+latency*3/2)
+			if r.namesKey {
+				ofKey = append(ofKey, at+latency/2)
+			}
+		}
+	})
+	slices.Sort(all)
+	return moments{slices.Compact(all), slices.Compact(ofKey)}
+}
+
+// in returns when a trouble strikes: at a request in the middle, and the worst ones also at the first
+// request that names the key.
+func (m moments) in(tr trouble) []time.Duration {
+	switch {
+	case *everyMoment || len(m.all) == 0:
+		return m.all
+	case len(m.ofKey) == 0:
+		return []time.Duration{m.all[len(m.all)/2]}
+	case tr.harm < allNodes || len(m.ofKey) == 1:
+		return []time.Duration{m.ofKey[len(m.ofKey)/2]}
+	}
+	return []time.Duration{m.ofKey[0], m.ofKey[len(m.ofKey)/2]}
+}
+
+// withoutRow has the methods and verbs that need no row, by the reason.
+var withoutRow = map[string][]string{
+	"it asks no node": {
+		"Locker.Semaphore", "Locker.WithTTL", "Lease.Context", "Lease.Done", "Lease.Err", "Lease.Fence", "Lease.Key",
+		"Lease.Left", "Lease.Owner", "Lease.Slot", "Lease.TTL", "redlock version",
+	},
+	"it tests nodes with processes of its own, in real time": {
+		"redlock demo", "redlock bench", "redlock " + benchWorker, "redlock chaos", "redlock chaos clean",
+		"redlock " + chaosWorker,
+	},
+	"it takes signals and starts processes, which fake time does not allow; each of its calls has a row": {
+		"redlock run",
+	},
+}
+
+// Each exported method of the library's objects, and each verb, has a row or a reason to have none.
+func TestTableIsComplete(t *testing.T) {
+	var all, named []string
+	for _, object := range []any{&redlock.Locker{}, &redlock.Semaphore{}, &redlock.Lease{}} {
+		typ := reflect.TypeOf(object)
+		for method := range typ.Methods() {
+			all = append(all, typ.Elem().Name()+"."+method.Name)
+		}
+	}
+	all = append(all, verbsBelow(newRoot())...)
+	for _, op := range operations {
+		name, _, _ := strings.Cut(op.name, ",")
+		named = append(named, name)
+	}
+	for _, names := range withoutRow {
+		named = append(named, names...)
+	}
+	for _, name := range all {
+		if !slices.Contains(named, name) {
+			t.Errorf("%s has no row: add one to operations, or a reason to withoutRow", name)
+		}
+	}
+	for _, name := range named {
+		if !slices.Contains(all, name) {
+			t.Errorf("the table names %s, which does not exist", name)
+		}
+	}
+}
+
+func verbsBelow(cmd *cobra.Command) (paths []string) {
+	for _, verb := range cmd.Commands() {
+		paths = append(paths, verb.CommandPath())
+		paths = append(paths, verbsBelow(verb)...)
+	}
+	return paths
+}

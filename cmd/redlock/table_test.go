@@ -59,7 +59,7 @@ var operations = []operation{
 	{name: "Locker.Elect", given: free, do: elect, then: free, bears: twoNodes, failed: free},
 	{name: "Locker.Leader", given: rivals, do: leader, then: rivals, bears: twoNodes, failed: rivals},
 	{name: "Locker.Once", given: free, do: once, then: finished, bears: twoNodes, failed: finishedOrFree},
-	{name: "Locker.Once, has run", given: finished, do: once, want: redlock.ErrHeld, then: finished, bears: twoNodes, failed: finished},
+	{name: "Locker.Once, has run", given: finished, do: once, want: redlock.ErrHeld, then: finished, bears: allNodes, failed: finished},
 
 	{name: "Lease.Extend", given: leased, do: extendLease, then: leased, bears: twoNodes, failed: leased},
 	{name: "Lease.Wanted", given: leased, do: wanted, then: leased, bears: twoNodes, failed: leased},

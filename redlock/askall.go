@@ -31,8 +31,13 @@ func (l *Locker) awaitClocks(ctx context.Context) {
 	l.knowsClocks.Store(members.KnowsClocks(clock.Now()))
 }
 
-// askAll sends requests to all members, and yields their replies as they come, until ctx ends.
+// askAll sends requests to all members, and yields their replies as they come, until ctx ends or
+// the locker is closed.
 func (l *Locker) askAll(ctx context.Context, members *members.Members, requests ...*node.Request) iter.Seq2[int, protocol.Reply] {
+	return askUntil(ctx, l.open.Done(), members, requests...)
+}
+
+func askUntil(ctx context.Context, stop <-chan struct{}, members *members.Members, requests ...*node.Request) iter.Seq2[int, protocol.Reply] {
 	count := len(requests) * len(members.Voters)
 	answers := make(answersOfAll, count)
 	for _, r := range requests {
@@ -50,7 +55,7 @@ func (l *Locker) askAll(ctx context.Context, members *members.Members, requests 
 				}
 			case <-ctx.Done():
 				return
-			case <-l.open.Done():
+			case <-stop:
 				return
 			}
 		}

@@ -264,3 +264,48 @@ func TestResumeAfterAnotherLimit(t *testing.T) {
 		}
 	})
 }
+
+// Two nodes carry out a call, and their replies are lost. The process ends at once.
+func TestCloseGivesTheTicketBack(t *testing.T) {
+	for _, name := range []string{"Resume", "ExtendTicket"} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				nodes := startNodes(t, 3)
+				first, _ := nodes.process(t, redlock.Config{}, 0)
+				l, links := nodes.process(t, redlock.Config{}, 10*time.Millisecond)
+				ticket := ticketFor(t, first)
+				mustUnlock(t, mustLock(t, l, "warm up"))
+				time.Sleep(100 * time.Millisecond)
+				setFault := func(f memory.Fault) {
+					links[0].SetFault(f)
+					links[1].SetFault(f)
+				}
+				setFault(memory.DropReplies)
+				time.AfterFunc(50*time.Millisecond, func() { setFault(memory.BlackHole) })
+				if err := holdersCalls[name](t, l, ticket); !errors.Is(err, redlock.ErrNoQuorum) {
+					t.Errorf("got %v", err)
+				}
+				time.AfterFunc(3*time.Second, func() { setFault(memory.Healthy) })
+				_ = l.Close() // it waits for a majority, not for both
+				if err := holdersCalls[name](t, first, ticket); err != nil {
+					t.Errorf("with the old ticket: %v", err)
+				}
+			})
+		})
+	}
+}
+
+// A process makes a ticket and ends, before its connection to a far node is open.
+func TestCloseBringsTheTicketToFarNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 3)
+		nodes.process(t, redlock.Config{}, 0)
+		nodes[1].Slow(75*time.Millisecond, 150*time.Millisecond)
+		l, _ := nodes.process(t, redlock.Config{}, 0)
+		must(mustLock(t, l, "k").DetachFor(t.Context(), time.Hour))
+		if err := l.Close(); err != nil {
+			t.Error(err)
+		}
+		wantTicket(t, nodes, 72*time.Minute)
+	})
+}

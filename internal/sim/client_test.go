@@ -107,10 +107,14 @@ func (c *client) lock(ctx context.Context, p *process) {
 	switch {
 	case lease != nil:
 		c.hold(p, &a, lease, ttl)
-		if !c.plain && c.r.IntN(6) == 0 {
-			c.passOn(&a, lease)
-		} else {
+		switch end := c.r.IntN(8); {
+		case c.plain || end > 1:
 			c.unlock(p, lease)
+		case end == 0:
+			p.hasTickets.Store(true)
+			c.passOn(&a, lease)
+		default:
+			c.keepTicket(p, &a, lease)
 		}
 	case a.Owner == "": // Do did not call its function either
 		a.Return(c.now(), nil, err)

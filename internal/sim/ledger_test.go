@@ -186,6 +186,7 @@ func (s *site) makeTicket(p *process, key string, lasts time.Duration) {
 	if err != nil {
 		return
 	}
+	p.hasTickets.Store(true)
 	k := &longKey{key: key, until: time.Now().Add(lasts)}
 	if k.ticket, err = lease.DetachFor(context.Background(), lasts); err == nil {
 		written(k, s.nodes, s.list())
@@ -231,6 +232,7 @@ func (s *site) try(p *process, k *longKey, r *rand.Rand, healthy bool) {
 	if k.job {
 		return
 	}
+	p.hasTickets.Store(true)
 	before := s.ledger.state(k)
 	if len(before.spent) > 0 {
 		lease, err := p.locker.Resume(ctx, pick(r, before.spent...))

@@ -23,6 +23,7 @@ func (c *client) passOn(before *history.Attempt, lease *redlock.Lease) {
 	done := make(chan struct{})
 	resume := func(p *process, hold func(a *history.Attempt, lease *redlock.Lease)) {
 		a := history.Attempt{Client: c.id, Process: p.id, Keys: before.Keys, Limit: before.Limit, Called: c.now()}
+		p.hasTickets.Store(true)
 		lease, err := p.locker.Resume(context.Background(), ticket)
 		if a.Return(c.now(), lease, err) {
 			hold(&a, lease)
@@ -45,3 +46,63 @@ func (c *client) passOn(before *history.Attempt, lease *redlock.Lease) {
 var errNotSaved = errors.New("the disk is full")
 
 func failToSave(redlock.Ticket) error { return errNotSaved }
+
+// keepTicket detaches the lease, and does with the ticket what its holder can: it resumes and
+// returns it, extends it, and finally unlocks it. Calls fail by faults, and by contexts that end at
+// once. No failure costs the lock, and no ticket works after the next one.
+func (c *client) keepTicket(p *process, before *history.Attempt, lease *redlock.Lease) {
+	p.hasTickets.Store(true)
+	until := time.Now().Add(p.cfg.TTL)
+	ticket, err := lease.DetachFor(context.Background(), p.cfg.TTL)
+	if err != nil {
+		return
+	}
+	var spent []string
+	failed := false
+	for range 4 {
+		ctx, cancel := c.patience(context.Background(), pick(c.r, 2*time.Millisecond, time.Second))
+		if c.r.IntN(2) == 0 {
+			err = c.borrow(ctx, p, before, ticket)
+		} else {
+			var next redlock.Ticket
+			began := time.Now()
+			next, err = p.locker.ExtendTicket(ctx, ticket, redlock.Extension{For: p.cfg.TTL, Save: pick(c.r, nil, failToSave)})
+			if err == nil {
+				spent = append(spent, ticket)
+				ticket = next.Text
+				until = began.Add(p.cfg.TTL)
+			}
+		}
+		cancel()
+		if errors.Is(err, redlock.ErrLost) && time.Now().Before(until) && c.keepsKeys() && !p.closed.Load() {
+			c.broken("a ticket works for its time, also after a failure: %v left: %v", time.Until(until), err)
+		}
+		if failed && err == nil {
+			c.count(&c.tally.retried)
+		}
+		failed = err != nil
+	}
+	if _, err := p.locker.UnlockTicket(context.Background(), ticket); err == nil {
+		spent = append(spent, ticket)
+	}
+	if len(spent) == 0 || c.forgets { // old snapshots have old tickets
+		return
+	}
+	if lease, err := p.locker.Resume(context.Background(), pick(c.r, spent...)); err == nil {
+		c.broken("a used ticket never works again: it gave a lease of %s", lease.Key())
+		_ = lease.Unlock(context.Background())
+	}
+}
+
+// borrow resumes a ticket, and gives the lease back to it. It returns the error of Resume.
+func (c *client) borrow(ctx context.Context, p *process, before *history.Attempt, ticket string) error {
+	a := history.Attempt{Client: c.id, Process: p.id, Keys: before.Keys, Limit: before.Limit, Called: c.now()}
+	lease, err := p.locker.Resume(ctx, ticket)
+	if a.Return(c.now(), lease, err) {
+		time.Sleep(time.Millisecond)
+		a.End(c.now(), lease)
+		_ = lease.Return(context.Background()) // what a node has missed comes before the next call
+	}
+	c.history.Add(a)
+	return err
+}

@@ -117,16 +117,17 @@ func (w *world) now() time.Duration { return time.Since(w.start) }
 // process is a locker with network links of its own.
 type process struct {
 	*world
-	id        int
-	cfg       redlock.Config
-	addrs     []*memory.Node              // the nodes whose addresses it was given
-	links     []*memory.Link              // by the names of nodes
-	wrong     atomic.Pointer[memory.Link] // that of a name which leads to another member
-	locker    *redlock.Locker
-	semaphore *redlock.Semaphore
-	closed    atomic.Bool
-	replaced  context.Context // ends when another process has taken its place
-	replace   context.CancelFunc
+	id         int
+	cfg        redlock.Config
+	addrs      []*memory.Node              // the nodes whose addresses it was given
+	links      []*memory.Link              // by the names of nodes
+	wrong      atomic.Pointer[memory.Link] // that of a name which leads to another member
+	locker     *redlock.Locker
+	semaphore  *redlock.Semaphore
+	closed     atomic.Bool
+	hasTickets atomic.Bool
+	replaced   context.Context // ends when another process has taken its place
+	replace    context.CancelFunc
 }
 
 func (p *process) String() string {
@@ -211,7 +212,11 @@ func (p *process) close() error {
 	p.closed.Store(true)
 	began := time.Now()
 	err := p.locker.Close()
-	if took := time.Since(began); took > 6*p.cfg.NodeTimeout {
+	limit := 6 * p.cfg.NodeTimeout
+	if p.hasTickets.Load() { // it may wait for a majority to take one back
+		limit += 5 * time.Second
+	}
+	if took := time.Since(began); took > limit {
 		p.broken("Close took %v with a NodeTimeout of %v", took, p.cfg.NodeTimeout)
 	}
 	return err

@@ -94,7 +94,8 @@ type Refilled struct {
 }
 
 // Refill gives every node the tickets and the finished jobs that a majority has and it lacks,
-// because it was away or has lost its data. It deletes those whose end a node has missed. It changes nothing on nodes that refuse this client.
+// because it was away or has lost its data. It deletes those whose end a node has missed. It
+// changes nothing on nodes that refuse this client.
 // The nodes must have been checked before, as by [Deployment.Status].
 func (d *Deployment) Refill(ctx context.Context) Refilled {
 	m := d.group.Members.Load()

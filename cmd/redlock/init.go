@@ -45,8 +45,8 @@ func (f *initFlags) init(c *call) error {
 	return c.finish(result{json: s, text: nodesText(s, c.palette), failed: slices.ContainsFunc(s.Nodes, fails)})
 }
 
-// checkMaxTTL ends init if the user has asked for a MaxTTL that the nodes do not have. A client with
-// a longer one follows the nodes, but init must not seem to have set it.
+// checkMaxTTL ends init if the user has asked for a MaxTTL that the nodes do not have. A client
+// with a longer one follows the nodes, but init must not seem to have set it.
 func (c *call) checkMaxTTL() error {
 	asked := c.nodes.maxTTL.Truncate(time.Millisecond)
 	if asked == 0 || c.nodes.plain {

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/alicebob/miniredis/v2/server"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
 // A search that takes long says how far it has come; a short one says nothing.
@@ -46,4 +48,17 @@ func TestFit(t *testing.T) {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}
+}
+
+// A lock that one node has missed is still shown, and freed by force, while another node is down.
+func TestListOfAnUnclearLock(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.nodes[0].SetFault(memory.Cut)
+		w.must("lock", "deploy/eu")
+		w.nodes[0].SetFault(memory.Healthy)
+		w.nodes[1].SetFault(memory.Cut)
+		w.expect(w.run("list"), exitPass, `"deploy/eu" unclear`, "c:6379 held by a ticket", "locks: 0, unclear: 1")
+		w.expect(w.run("unlock", "--force", "deploy/*"), exitFail, `one of these: "deploy/eu" unclear`)
+		w.expect(w.run("unlock", "--force", "deploy/eu"), exitPass, "ended the lease of a ticket")
+	})
 }

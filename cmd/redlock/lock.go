@@ -68,8 +68,8 @@ func (f *lockFlags) acquire(c *call, l *redlock.Locker) (*redlock.Lease, error) 
 	return l.Lock(ctx, key)
 }
 
-// giveUp releases the lock of a ticket that nobody has got, because of why. It returns an error that
-// says what has become of the lock.
+// giveUp releases the lock of a ticket that nobody has got, because of why. It returns an error
+// that says what has become of the lock.
 func giveUp(ctx context.Context, l *redlock.Locker, t ticket, why error) error {
 	_, err := l.UnlockTicket(ctx, t.Ticket)
 	if err != nil && !errors.Is(err, redlock.ErrLost) {

@@ -15,8 +15,8 @@ import (
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
-// world is nodes in memory and in fake time, for all verbs of [onNodes]. Their addresses are a:6379,
-// b:6379 and so on. The first three are the deployment, and grant locks.
+// world is nodes in memory and in fake time, for all verbs of [onNodes]. Their addresses are
+// a:6379, b:6379 and so on. The first three are the deployment, and grant locks.
 type world struct {
 	*testing.T
 	nodes []*memory.Node

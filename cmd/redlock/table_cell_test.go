@@ -111,7 +111,8 @@ func (c *cell) strike(trouble func(*cell)) {
 	}
 }
 
-// operate runs the operation. The trouble strikes after at, even if the operation has ended by then.
+// operate runs the operation. The trouble strikes after at, even if the operation has ended by
+// then.
 func (c *cell) operate(trouble func(*cell), at time.Duration) error {
 	struck := make(chan struct{})
 	time.AfterFunc(at, func() {

@@ -102,6 +102,7 @@ func otherKeys(names string) func(*cell) {
 func otherValue(names string) func(*cell) {
 	return onEach(names, func(c *cell, n *memory.Node) {
 		c.need(n.Set(c.op.on.keys[0], "another program's"))
+		n.SetTTL(c.op.on.keys[0], time.Hour)
 		c.noteOtherKey(nodeKey{n, c.op.on.keys[0]})
 	})
 }

@@ -11,7 +11,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file has what the rows of TestTable do. Each function checks what only its operation returns.
+// This file has what the rows of TestTable do. Each function checks what only its operation
+// returns.
 
 // got keeps the lease of the process.
 func (c *cell) got(lease *redlock.Lease, err error) error {

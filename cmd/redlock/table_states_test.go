@@ -206,8 +206,8 @@ func (c *cell) endLease(lease *redlock.Lease) {
 	c.checkFree()
 }
 
-// followAdvice frees the key by force if the operation's error has said that this may be needed, and
-// reports whether it has.
+// followAdvice frees the key by force if the operation's error has said that this may be needed,
+// and reports whether it has.
 func (c *cell) followAdvice() bool {
 	if !strings.Contains(c.said, "unlock --force") {
 		return false

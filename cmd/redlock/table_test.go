@@ -253,8 +253,8 @@ func momentsOf(t *testing.T, op operation) moments {
 	return moments{slices.Compact(all), slices.Compact(ofKey)}
 }
 
-// in returns when a trouble strikes: at a request in the middle, and the worst ones also at the first
-// request that names the key.
+// in returns when a trouble strikes: at a request in the middle, and the worst ones also at the
+// first request that names the key.
 func (m moments) in(tr trouble) []time.Duration {
 	switch {
 	case *everyMoment || len(m.all) == 0:

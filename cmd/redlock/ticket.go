@@ -74,9 +74,10 @@ func (c *call) interruptible() (_ context.Context, stop func() bool) {
 // undoTime is how long a verb that has failed waits for nodes, to take back what it has begun.
 const undoTime = 5 * time.Second
 
-// takenBack closes a locker whose call has failed with err, and reports whether the nodes have taken
-// back what that call has begun. Nodes that were silent may have carried it out, and would keep the
-// key for the ticket's whole time. So takenBack waits a little for them, also after an interrupt.
+// takenBack closes a locker whose call has failed with err, and reports whether the nodes have
+// taken back what that call has begun. Nodes that were silent may have carried it out, and would
+// keep the key for the ticket's whole time. So takenBack waits a little for them, also after an
+// interrupt.
 func (c *call) takenBack(l *redlock.Locker, err error) bool {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.ctx), undoTime)
 	defer cancel()

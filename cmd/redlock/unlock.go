@@ -107,8 +107,8 @@ func (c *call) force(key string) error {
 	return c.finish(r)
 }
 
-// locksMeantBy returns the locks that the user may have meant by a key that nobody has: the slots of
-// the semaphore with this name, or those that match it as a pattern.
+// locksMeantBy returns the locks that the user may have meant by a key that nobody has: the slots
+// of the semaphore with this name, or those that match it as a pattern.
 func locksMeantBy(ctx context.Context, d *inspect.Deployment, k inspect.Key) (held []inspect.Key, complete bool) {
 	held, complete = slices.Clone(k.Slots), true
 	if inspect.IsPattern(k.Key) && len(held) == 0 {

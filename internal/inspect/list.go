@@ -33,9 +33,9 @@ func matches(prefix, key string) bool {
 	})
 }
 
-// List returns the locks that a majority of the nodes has for one holder, or may have, and whose keys
-// begin with prefix or match it as a pattern. The list is complete if a majority has shown all the
-// keys that the Redis user may read. Other nodes have a Warning or an Error.
+// List returns the locks that a majority of the nodes has for one holder, or may have, and whose
+// keys begin with prefix or match it as a pattern. The list is complete if a majority has shown all
+// the keys that the Redis user may read. Other nodes have a Warning or an Error.
 func (d *Deployment) List(ctx context.Context, prefix string) (s Status, complete bool) {
 	members, all := d.group.Check(ctx)
 	s = d.status(members, all)

@@ -145,8 +145,7 @@ var troubles = []trouble{
 	{name: "two nodes hang during", harm: allNodes, during: lasting(2*time.Second, fault(memory.Hung, "ab"))},
 
 	{name: "one node is far", first: far("a")},
-	// redlock lock does not wait for the far node, which so misses the ticket.
-	{name: "one node is far and another is down", harm: twoNodes, first: far("b"), before: only(memory.Cut, "a")},
+	{name: "one node is far and another is down", harm: oneNode, first: far("b"), before: only(memory.Cut, "a")},
 	{name: "the process pauses briefly during", during: pause(300 * time.Millisecond)},
 	{name: "the process pauses for long during", harm: outage, during: pause(outageTime)},
 	{name: "the process pauses during", harm: allNodes, during: pause(2 * time.Second)},

@@ -24,8 +24,11 @@ type want struct {
 	//	resume            Resume is tryAcquire for the keys of a ticket
 	way func(*call, context.Context) (*Lease, *failure)
 
-	patience time.Duration // for how long it asks again while votes are split; 0: it waits for holders
-	insists  bool          // it asks the nodes even while no majority of them grants locks
+	// patience is for how long it asks again while votes are split; 0: it waits for holders. Once
+	// begins with more.
+	patience time.Duration
+	// insists says that it asks even while no majority grants locks, and hears every node.
+	insists bool
 }
 
 // waiting returns what Lock wants.

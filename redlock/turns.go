@@ -13,7 +13,8 @@ import (
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// turns limits how many calls of this process ask the nodes for a grant at the same time.
+// turns limits how many calls of this process ask the nodes for a grant at the same time,
+// whatever their keys. Who is next for one key is decided by its [localQueue].
 //
 // A grant that comes too late costs the nodes as much as one that wins: they have to undo it, and
 // are asked again. So only as many calls ask as a majority of the nodes answers in time. The others

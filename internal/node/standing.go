@@ -11,6 +11,7 @@ import (
 
 // Standing is the one answer to whether a node may vote: with which list, from when on, and if not,
 // why not. Package members makes it, whenever it learns something new. It does not change.
+// [Standing.refuses] applies it to a request.
 //
 // Requests carry its Meta, and the server refuses them if it has another one. So a vote always comes
 // from the server, and the data, that the Standing is about.
@@ -38,8 +39,9 @@ func (n *Node) Standing() *Standing { return n.standing.Load() }
 // Publish replaces the node's standing.
 func (n *Node) Publish(s *Standing) { n.standing.Store(s) }
 
-// NotGranting returns why this client does not count new grants of the node, or nil. A restart wait
-// is none of these reasons.
+// NotGranting returns why this client does not count new grants of the node, or nil. The server keeps
+// its restart wait itself: see [Standing.waitError]. Only a node that is not set up yet is Excluded
+// for it.
 func (s *Standing) NotGranting() *Error { return cmp.Or(s.Excluded, s.NoWrites, s.Stepped()) }
 
 // Stepped returns an error while the node must not grant because its clock has stepped.

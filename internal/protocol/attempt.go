@@ -34,7 +34,7 @@ type Params struct {
 	MaxHold  time.Duration // longest time that one holder has the lease; 0: no bound
 	Renew    bool          // extend in the background
 	Fenced   bool          // grants carry fences
-	KeepKeys bool          // the keys of a lost lease stay on the nodes until they expire
+	KeepKeys bool          // if the lease is lost or closed, its keys stay until they expire
 }
 
 // State is the state of an attempt. All states after Held are final.

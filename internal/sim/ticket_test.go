@@ -88,6 +88,8 @@ func (c *client) keepTicket(p *process, before *history.Attempt, lease *redlock.
 	if len(spent) == 0 || c.forgets { // old snapshots have old tickets
 		return
 	}
+	// On a slow node, a Resume that overtakes the release would take the key, and put the ticket back.
+	time.Sleep(p.cfg.NodeTimeout)
 	if lease, err := p.locker.Resume(context.Background(), pick(c.r, spent...)); err == nil {
 		c.broken("a used ticket never works again: it gave a lease of %s", lease.Key())
 		_ = lease.Unlock(context.Background())

@@ -29,6 +29,7 @@ type want struct {
 	patience time.Duration
 	// insists says that it asks even while no majority grants locks, and hears every node.
 	insists bool
+	returns bool // as in attempt
 }
 
 // waiting returns what Lock wants.
@@ -141,6 +142,7 @@ func (c *call) newAttempt(ctx context.Context) *attempt {
 		resource:   target,
 		owner:      node.NewOwner(protocol.NewOwnerID(l.process, time.Now()), target.keys...),
 		mayReplace: c.mayReplace,
+		returns:    c.returns,
 		decided:    make(chan struct{}, 1),
 	}
 	a.holder = &Lease{attempt: a, record: c.record}

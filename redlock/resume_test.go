@@ -3,6 +3,7 @@ package redlock_test
 import (
 	"errors"
 	"fmt"
+	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -307,5 +308,50 @@ func TestCloseBringsTheTicketToFarNodes(t *testing.T) {
 			t.Error(err)
 		}
 		wantTicket(t, nodes, 72*time.Minute)
+	})
+}
+
+// Only the node answers that has missed an extend, and has little time left. The ticket keeps its own.
+func TestFailedResumeKeepsTheLongerTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 3)
+		l, _ := nodes.process(t, redlock.Config{}, 0)
+		ticket := ticketFor(t, l)
+		nodes[2].SetTTL("k", 2*time.Minute)
+		nodes[0].SetFault(memory.DropReplies)
+		nodes[1].SetFault(memory.DropReplies)
+		if _, err := l.Resume(t.Context(), ticket); !errors.Is(err, redlock.ErrNoQuorum) {
+			t.Errorf("got %v", err)
+		}
+		nodes[0].SetFault(memory.Healthy)
+		nodes[1].SetFault(memory.Healthy)
+		time.Sleep(5 * time.Second)
+		wantTicket(t, nodes[:2], 72*time.Minute)
+	})
+}
+
+// The process shuts down while it saves the new ticket, and that fails.
+func TestCloseWhileTicketIsSaved(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 3)
+		first, _ := nodes.process(t, redlock.Config{}, 0)
+		l, _ := nodes.process(t, redlock.Config{}, 0)
+		ticket := ticketFor(t, first)
+		var closing sync.WaitGroup
+		errShutdown := errors.New("shutdown")
+		save := func(redlock.Ticket) error {
+			closing.Go(func() { _ = l.Close() })
+			for range 100000 { // Close waits for a mutex, so that fake time stands still
+				runtime.Gosched()
+			}
+			return errShutdown
+		}
+		if _, err := l.ExtendTicket(t.Context(), ticket, redlock.Extension{Save: save}); !errors.Is(err, errShutdown) {
+			t.Errorf("got %v", err)
+		}
+		closing.Wait()
+		if _, err := first.Resume(t.Context(), ticket); err != nil {
+			t.Errorf("with the old ticket: %v", err)
+		}
 	})
 }

@@ -243,3 +243,58 @@ func TestUsedTicketsDoNotComeBack(t *testing.T) {
 		wantKept(t, last, ticket)
 	})
 }
+
+// Two nodes come back empty. That they lack the keys does not show that these have ended.
+func TestDoctorSavesTheLastCopy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		l := all.ready(t, "abc")
+		ticket := leave(t, l)
+		_ = l.Close()
+		all['a'].Restart(true)
+		all['b'].Restart(true)
+		d := all.operator(t, "abc", usual)
+		d.Status(t.Context())
+		if got := d.Refill(t.Context()); got.Keys != 2 || got.Err != nil {
+			t.Errorf("got %+v, want two keys", got)
+		}
+		time.Sleep(10 * time.Second)
+		wantKept(t, all.locker(t, "abc", redlock.Config{}), ticket)
+	})
+}
+
+// A process that extends a ticket, and ends at once, gives it to a node that has lost it.
+func TestExtendRefills(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		l := all.ready(t, "abc")
+		ticket := detach(t, l, "deploy")
+		_ = l.Close()
+		all.replace(t, "abc", 'a')
+		l = all.locker(t, "abc", redlock.Config{})
+		next, err := l.ExtendTicket(t.Context(), ticket, redlock.Extension{For: time.Hour})
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = l.Close()
+		all.replace(t, "abc", 'b')
+		if _, err := all.locker(t, "abc", redlock.Config{}).Resume(t.Context(), next.Text); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// A node whose memory is full still ends a lease.
+func TestForceWithFullMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		detach(t, all.ready(t, "abc"), "deploy")
+		synctest.Wait()
+		for _, n := range all {
+			n.SetFull(true)
+		}
+		if k, ended := all.operator(t, "abc", usual).Force(t.Context(), "deploy", "ops"); !ended {
+			t.Errorf("got %+v", k)
+		}
+	})
+}

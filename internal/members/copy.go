@@ -85,8 +85,9 @@ type Copied struct {
 }
 
 // Copy gives the locks under keys to all remaining nodes that lack them, if a majority of the
-// present nodes has them. If lastChance is true, nodes that do not answer count as having them:
-// they are about to be replaced, and a key too many is safer than a key too few.
+// present nodes has them, or may have forgotten them and no other node lacks them. If lastChance is
+// true, nodes that do not answer count as having them: they are about to be replaced. A key too
+// many is safer than a key too few.
 //
 // Before that, Copy deletes what is left of tickets and jobs whose end a node has missed.
 func (m *Members) Copy(ctx context.Context, keys []string, lastChance bool) Copied {
@@ -94,6 +95,9 @@ func (m *Members) Copy(ctx context.Context, keys []string, lastChance bool) Copi
 	for _, n := range m.Voters {
 		c.clients[n.Index] = node.Connect(ctx, n.Client().Options(), n.Timeout())
 		defer c.clients[n.Index].Close()
+		if n.Standing().Forgetful {
+			c.forgetful = c.forgetful.With(n.Index)
+		}
 	}
 	c.sweep(ctx, keys)
 	beside := make(map[string]bool) // what belongs to these locks
@@ -120,6 +124,23 @@ type copier struct {
 	Copied
 	clients    []*redis.Client // by node; its own, so that a long copy delays nothing else
 	lastChance bool
+	forgetful  quorum.Set // nodes in their restart wait: that one lacks a key does not show its end
+}
+
+// counts reports whether a lock is to be copied.
+func (c *copier) counts(l found) bool {
+	if l.nodes == 0 {
+		return false
+	}
+	have := l.nodes
+	if c.lastChance {
+		have |= c.Unknown
+	}
+	witnesses := c.Present().Members() &^ (c.forgetful | c.Unknown)
+	if c.lasts(l.Stored) && witnesses != 0 && witnesses&^l.nodes == 0 && c.Present().Won(c.forgetful) {
+		return true
+	}
+	return c.Present().Won(have)
 }
 
 // copyAll is Copy for as many keys as one call of the script takes. It returns the locks that it has
@@ -147,12 +168,6 @@ func (c *copier) copyAll(ctx context.Context, keys []string) (copied []Stored) {
 // have their locks.
 func (c *copier) copyOnce(ctx context.Context, keys []string) (copied []Stored, blocked map[string]quorum.Set) {
 	remaining := c.remaining()
-	counts := func(l found) bool { // a majority has it
-		if c.lastChance {
-			return l.nodes != 0 && c.Present().Won(l.nodes|c.Unknown)
-		}
-		return c.Present().Won(l.nodes)
-	}
 	gets := make([][]Stored, len(c.Nodes)) // by node
 	var copiedKeys []string
 	for _, stored := range c.read(ctx, keys) {
@@ -160,7 +175,7 @@ func (c *copier) copyOnce(ctx context.Context, keys []string) (copied []Stored, 
 		lacking := remaining.Members() &^ l.nodes
 		// A key that is over within a restart wait needs no more than a majority.
 		enough := lacking == 0 || remaining.Won(l.nodes) && l.Left <= c.RestartWait()
-		if counts(l) && !enough {
+		if c.counts(l) && !enough {
 			copied = append(copied, l.Stored)
 			copiedKeys = append(copiedKeys, l.Key)
 			lacking.Each(func(i int) { gets[i] = append(gets[i], l.Stored) })
@@ -180,8 +195,9 @@ func (c *copier) copyOnce(ctx context.Context, keys []string) (copied []Stored, 
 				got = got.With(i)
 			}
 		}
+		with := c.nodesWith(stored, s) | c.Unknown
 		switch l := c.lockOf(stored); {
-		case !c.Present().Won(c.nodesWith(stored, s) | c.Unknown): // released meanwhile
+		case !c.Present().Won(with) || with&^got == 0: // released meanwhile
 			got.Each(func(i int) { gone[i] = append(gone[i], Stored{Key: s.Key, Value: s.Value}) })
 		case got&^(l.nodes|c.Unknown) != 0, !remaining.Won(l.nodes):
 			if blocked == nil {

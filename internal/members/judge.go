@@ -70,6 +70,7 @@ func (v view) standing(judged verdict, plain bool) *node.Standing {
 		Steady:    v.steadyAt,
 		WaitBegan: v.info.WaitBegan(),
 		Ready:     v.info.Ready,
+		Forgetful: v.info.RestartWait() > 0,
 		Update:    judged.update,
 	}
 }

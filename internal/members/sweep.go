@@ -38,12 +38,12 @@ func (c *copier) sweep(ctx context.Context, keys []string) {
 }
 
 // leftovers returns the tickets and finished jobs under keys that cannot be the lock: no majority
-// can have one, or a majority has another one.
+// can have or have had one, or a majority has another one.
 func (c *copier) leftovers(ctx context.Context, keys []string) map[leftover]bool {
 	all := make(map[leftover]bool)
 	for part := range slices.Chunk(keys, copyKeys) {
 		for _, stored := range c.read(ctx, part) {
-			none := !c.Present().Won(stored.nodes(c.lasts) | c.Unknown)
+			none := !c.Present().Won(stored.nodes(c.lasts) | c.Unknown | c.forgetful)
 			lock := c.lockOf(stored)
 			decided := c.lasts(lock.Stored) && c.Present().Won(stored.nodes(lock.same))
 			for i, s := range stored {

@@ -29,6 +29,7 @@ type Standing struct {
 	// WaitBegan and Ready are its last restart wait, by its own clock. Then the server itself refuses
 	// new locks, and still gives a key back to its holder (R6).
 	WaitBegan, Ready time.Time
+	Forgetful        bool // it was in that wait when it was last asked
 
 	Update Update // what it has to store
 }

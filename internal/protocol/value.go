@@ -27,11 +27,13 @@ const (
 	// TicketPrefix begins the value of a key whose lease is being handed to another process. A
 	// secret follows.
 	TicketPrefix = "ticket "
-	// OverPrefix begins the value of a key whose lease is over, and which stays taken until it
+	// overPrefix begins the value of a key whose lease is over, and which stays taken until it
 	// expires. Why follows, for people.
-	OverPrefix = "over: "
+	overPrefix = "over: "
 	// ForcedPrefix begins the value of a key whose lease an operator has ended. Who that was follows.
-	ForcedPrefix = OverPrefix + "unlocked by force by "
+	ForcedPrefix = overPrefix + "unlocked by force by "
+	// JobPrefix begins the value of a key whose job has ended. Who has run it follows.
+	JobPrefix = overPrefix + "the job of "
 
 	processDigits = len("6d6cc6ac-5e37")
 	maxName       = 140
@@ -79,7 +81,7 @@ func (v Value) Reserved() bool { return strings.HasPrefix(string(v), ReservedPre
 func (v Value) Ticket() bool { return strings.HasPrefix(string(v), TicketPrefix) }
 
 // Over reports whether the lease is over, and the key stays taken until it expires.
-func (v Value) Over() bool { return strings.HasPrefix(string(v), OverPrefix) }
+func (v Value) Over() bool { return v.Forced() || strings.HasPrefix(string(v), JobPrefix) }
 
 // Forced reports whether an operator has ended the lease.
 func (v Value) Forced() bool { return strings.HasPrefix(string(v), ForcedPrefix) }
@@ -134,7 +136,7 @@ func (v Value) Describe(name string, now time.Time) string {
 	case v.Reserved():
 		return "reserved for a waiting process"
 	case v.Over():
-		return ShownName(strings.TrimPrefix(string(v), OverPrefix))
+		return ShownName(strings.TrimPrefix(string(v), overPrefix))
 	}
 	text := "held by " + v.Who(name)
 	switch age := v.Age(now); {

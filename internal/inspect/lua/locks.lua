@@ -14,8 +14,10 @@ local function is_ours(value)
     return is_uuid(string.sub(value, 8))
   elseif first == 'reserved ' then
     return string.find(value, '^reserved for ' .. process_id .. '$') ~= nil
+  elseif first == 'over: ' then
+    return (string.find(value, '^over: the job of ') or string.find(value, '^over: unlocked by force by ')) ~= nil
   end
-  return first == 'over: ' or string.byte(value, 15) == 56 and is_uuid(value)
+  return string.byte(value, 15) == 56 and is_uuid(value)
 end
 
 -- is_lock reports whether a key is a lock, by its value and the ms that it has left. A lock of

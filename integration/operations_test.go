@@ -102,6 +102,7 @@ func (s *site) replace(n *machine) {
 	s.clients.truce.Lock()
 	defer s.clients.truce.Unlock()
 	s.follow("Replace a machine",
+		typed,
 		func(*step) {
 			crash(n)
 			s.wantLocks()

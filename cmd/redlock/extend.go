@@ -38,7 +38,7 @@ func (c *call) extend(keep time.Duration) error {
 	}
 	_, err = l.ExtendTicket(ctx, old, redlock.Extension{For: keep, Shorten: c.flags.Changed("for"), Save: save})
 	advice := "go on with the old ticket"
-	if err != nil && !c.takenBack(l, err) {
+	if err != nil && !takenBack(l) {
 		advice = "if the old ticket does not work any more, redlock unlock --force frees the key"
 	}
 	switch {

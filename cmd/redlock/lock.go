@@ -19,7 +19,7 @@ type lockFlags struct {
 
 func newLock() *cobra.Command {
 	f := &lockFlags{}
-	cmd := &cobra.Command{Use: "lock KEY", Short: "Lock KEY, and print a ticket for it", Args: cobra.ExactArgs(1)}
+	cmd := &cobra.Command{Use: "lock KEY", Short: "Lock KEY, and print a ticket for it", Args: cobra.MatchAll(cobra.ExactArgs(1), checkNoTicket)}
 	cmd.Flags().DurationVarP(&f.wait, "wait", "w", 0, "while another process holds KEY, give up after `TIME`, or at once with 0; by default never")
 	f.keep = addFor(cmd, "the ticket is good for `TIME`; the key is free up to a fifth of that later")
 	cmd.Flags().String(nameFlag, "", "`NAME` that others are shown for the ticket, such as that of a pipeline")
@@ -41,7 +41,7 @@ func (f *lockFlags) lock(c *call) error {
 	}
 	t := ticket{Key: lease.Key(), Fence: lease.Fence(), Left: float64(cmp.Or(*f.keep, lease.TTL()).Milliseconds())}
 	if t.Ticket, err = lease.DetachFor(c.ctx, *f.keep); err != nil {
-		if !c.takenBack(l, err) {
+		if !takenBack(l) {
 			return failure(fmt.Errorf("%w; %s", withAdvice(err), mayStayLocked(t.Key)))
 		}
 		return lockFailure(err)

@@ -14,7 +14,7 @@ import (
 )
 
 func newStatus() *cobra.Command {
-	cmd := &cobra.Command{Use: "status [KEY...]", Short: "Show who holds keys, and which nodes grant locks"}
+	cmd := &cobra.Command{Use: "status [KEY...]", Short: "Show who holds keys, and which nodes grant locks", Args: checkNoTicket}
 	ready := cmd.Flags().String("ready", "", "succeed only if the node at `ADDRESS` grants locks")
 	return onNodes(cmd, func(c *call) error {
 		d, err := c.open()

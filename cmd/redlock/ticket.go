@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"os"
+	"slices"
 	"strings"
 	"time"
 	"unicode"
@@ -11,7 +12,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -65,41 +65,26 @@ func cleanTicket(text string) string {
 // isTicket reports whether a text begins as every ticket does, whether it is complete or not.
 func isTicket(text string) bool { return strings.HasPrefix(cleanTicket(text), "eyJrIjpb") }
 
+// checkNoTicket returns an error if a ticket stands where a key belongs. It would be locked in place
+// of its key, and shown to everybody.
+func checkNoTicket(_ *cobra.Command, keys []string) error {
+	if slices.ContainsFunc(keys, isTicket) {
+		return errors.New("this is a ticket, and not a key: give it to redlock extend, unlock, or run --resume")
+	}
+	return nil
+}
+
 // interruptible returns the call's context for the library, whose errors name its cause.
 func (c *call) interruptible() (_ context.Context, stop func() bool) {
 	ctx, cancel := context.WithCancelCause(context.WithoutCancel(c.ctx))
 	return ctx, context.AfterFunc(c.ctx, func() { cancel(errInterrupted) })
 }
 
-// undoTime is how long a verb that has failed waits for nodes, to take back what it has begun.
-const undoTime = 5 * time.Second
-
-// takenBack closes a locker whose call has failed with err, and reports whether the nodes have
-// taken back what that call has begun. Nodes that were silent may have carried it out, and would
-// keep the key for the ticket's whole time. So takenBack waits a little for them, also after an
-// interrupt.
-func (c *call) takenBack(l *redlock.Locker, err error) bool {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.ctx), undoTime)
-	defer cancel()
-	for errors.Is(err, redlock.ErrNoQuorum) && ctx.Err() == nil {
-		if h, _ := l.Check(ctx); !mostAreSilent(h) {
-			break
-		}
-		time.Sleep(undoTime / 20)
-	}
+// takenBack closes a locker whose call has failed, and reports whether the nodes have taken back
+// what that call has begun. Close waits a little for nodes that have fallen silent.
+func takenBack(l *redlock.Locker) bool {
 	unconfirmed, _ := errors.AsType[*redlock.QuorumError](l.Close())
 	return unconfirmed == nil || len(unconfirmed.NodeErrors()) <= (unconfirmed.Nodes-1)/2
-}
-
-// mostAreSilent reports whether too few nodes answer. A refusal is an answer.
-func mostAreSilent(h redlock.Health) bool {
-	answers := 0
-	for _, n := range h.Nodes {
-		if why, _ := errors.AsType[*node.Error](n.Err); n.RTT > 0 || why != nil && why.Permanent {
-			answers++
-		}
-	}
-	return answers < h.Need
 }
 
 // lockFailure returns what a verb ends with after an error of the library. Unless the nodes have

@@ -85,6 +85,9 @@ func (c *call) force(key string) error {
 	case k.NoLock:
 		r.text += "Only locks are freed: this is left alone.\n"
 	case !ended:
+		if k.Error != "" {
+			r.text += entry("Not freed:", c.palette.bold, k.Error)
+		}
 		r.text += "redlock doctor says what to do. Then give this command again.\n"
 	case k.Holder != "":
 		left := (time.Duration(k.Left) * time.Millisecond).Round(100 * time.Millisecond)

@@ -136,8 +136,14 @@ func TestPatterns(t *testing.T) {
 }
 
 // A ticket is no key, and is not printed as one.
-func TestForceOfATicket(t *testing.T) {
+func TestTicketIsNoKey(t *testing.T) {
 	inWorld(t, func(w *world) {
-		w.expect(w.run("unlock", "--force", w.must("lock", "deploy")), exitUnknown, "this is a ticket, and not a key: leave out --force")
+		ticket := w.must("lock", "deploy")
+		w.expect(w.run("unlock", "--force", ticket), exitUnknown, "this is a ticket, and not a key: leave out --force")
+		for _, args := range [][]string{{"lock", ticket}, {"status", ticket}, {"run", ticket, "--", "true"}} {
+			if got := w.run(args...); got.code == 0 || !strings.Contains(got.stderr, "this is a ticket, and not a key") {
+				t.Errorf("%s: got %+v", args[0], got)
+			}
+		}
 	})
 }

@@ -1,12 +1,14 @@
 package inspect
 
 import (
+	"cmp"
 	"context"
 	"sync"
 	"time"
 
 	"github.com/redis/go-redis/v9"
 
+	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
@@ -24,10 +26,16 @@ func (d *Deployment) Force(ctx context.Context, key, by string) (k Key, ended bo
 	}
 	ctx = context.WithoutCancel(ctx) // each request has a timeout
 	var all sync.WaitGroup
-	for _, n := range s.Nodes {
-		if n.refusal == "" {
-			all.Go(func() { _, _ = ForceOn(ctx, n.at.Client(), key, by, d.within(n)) }) // the next look shows it
+	errs := make([]string, len(s.Nodes))
+	for i, n := range s.Nodes {
+		if n.refusal != "" {
+			continue
 		}
+		all.Go(func() {
+			if _, err := ForceOn(ctx, n.at.Client(), key, by, d.within(n)); err != nil {
+				errs[i] = n.at.Addr() + ": " + node.Explain(err, n.at.Timeout()).Error()
+			}
+		})
 	}
 	all.Wait()
 	k = d.Status(ctx, key).Keys[0]
@@ -43,6 +51,9 @@ func (d *Deployment) Force(ctx context.Context, key, by string) (k Key, ended bo
 		had = before.perhaps
 	}
 	k.Owner, k.Holder, k.Age = had.Owner, had.Holder, had.Age
+	if count < s.Need {
+		k.Error = cmp.Or(errs...)
+	}
 	return k, count >= s.Need
 }
 

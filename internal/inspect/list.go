@@ -58,8 +58,13 @@ func (d *Deployment) List(ctx context.Context, prefix string) (s Status, complet
 	s.Keys = []Key{}
 	for part := range slices.Chunk(slices.Compact(names), 8*lookKeys) { // what each node says takes memory
 		for _, k := range d.keys(ctx, s, part, false) {
+			forbidden := func(on KeyOnNode) bool { return on.seen.Err != nil && on.seen.Err.Code == node.Forbidden }
+			if k.State != Held && slices.ContainsFunc(k.Nodes, forbidden) {
+				s.Unreadable = true
+				continue
+			}
 			for i, on := range k.Nodes {
-				if n := &s.Nodes[i]; !on.shown && shown.Has(n.at.Index) {
+				if n := &s.Nodes[i]; !on.shown && !forbidden(on) && shown.Has(n.at.Index) {
 					n.Warning = "does not show its keys: " + on.Error
 					shown = shown.Without(quorum.Set(0).With(n.at.Index))
 				}

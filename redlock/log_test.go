@@ -40,7 +40,8 @@ func (b *logBook) String() string {
 	return b.text.String()
 }
 
-// A logger that blocks costs no lease, no new lock, and no Close. Lines that do not fit are counted.
+// A logger that blocks costs no lease, no new lock, and no Close. Lines that do not fit are
+// counted.
 func TestLoggerThatBlocks(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		log := &logBook{open: make(chan struct{})}

@@ -74,7 +74,8 @@ func TestSlowRoundIsConfirmed(t *testing.T) {
 	})
 }
 
-// A node that lacks the key gives it to its holder, also if it is reserved for a process that waits.
+// A node that lacks the key gives it to its holder, also if it is reserved for a process that
+// waits.
 func TestHolderBeforeReservation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)

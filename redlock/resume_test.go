@@ -17,7 +17,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// ticketFor returns a ticket for the key k that is good for an hour, and that all healthy nodes have.
+// ticketFor returns a ticket for the key k that is good for an hour, and that all healthy nodes
+// have.
 func ticketFor(t *testing.T, l *redlock.Locker) string {
 	t.Helper()
 	ticket := must(mustLock(t, l, "k").DetachFor(t.Context(), time.Hour))
@@ -311,7 +312,8 @@ func TestCloseBringsTheTicketToFarNodes(t *testing.T) {
 	})
 }
 
-// Only the node answers that has missed an extend, and has little time left. The ticket keeps its own.
+// Only the node answers that has missed an extend, and has little time left. The ticket keeps its
+// own.
 func TestFailedResumeKeepsTheLongerTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)

@@ -65,8 +65,8 @@ func cleanTicket(text string) string {
 // isTicket reports whether a text begins as every ticket does, whether it is complete or not.
 func isTicket(text string) bool { return strings.HasPrefix(cleanTicket(text), "eyJrIjpb") }
 
-// checkNoTicket returns an error if a ticket stands where a key belongs. It would be locked in place
-// of its key, and shown to everybody.
+// checkNoTicket returns an error if a ticket stands where a key belongs. It would be locked in
+// place of its key, and shown to everybody.
 func checkNoTicket(_ *cobra.Command, keys []string) error {
 	if slices.ContainsFunc(keys, isTicket) {
 		return errors.New("this is a ticket, and not a key: give it to redlock extend, unlock, or run --resume")

@@ -28,8 +28,8 @@ func Build(ctx context.Context, revision string) (program string, err error) {
 	return strings.TrimSpace(string(out)), err
 }
 
-// Follows reports whether a revision is ebae553 or a later one, for Config.OtherFollows. The working
-// directory must be as for [Build].
+// Follows reports whether a revision is ebae553 or a later one, for Config.OtherFollows. The
+// working directory must be as for [Build].
 func Follows(ctx context.Context, revision string) bool {
 	return exec.CommandContext(ctx, "git", "merge-base", "--is-ancestor", "--end-of-options", "ebae553", revision).Run() == nil
 }

@@ -278,9 +278,9 @@ func (d *Deployment) spreadIn(ctx context.Context) (left time.Duration) {
 // carry copies what nobody extends to the next nodes, which have all leases by now. It returns why
 // they cannot count alone yet, or nothing.
 //
-// Clients of revision b3b8feb do not follow the list. They get no new locks, but may go on extending
-// those that they had. Nothing tells their keys from other programs' that expire soon, except that:
-// so the change waits until none of the early ones is left.
+// Clients of revision b3b8feb do not follow the list. They get no new locks, but may go on
+// extending those that they had. Nothing tells their keys from other programs' that expire soon,
+// except that: so the change waits until none of the early ones is left.
 func (o *operator) carry(ctx context.Context, early *stock) waiting {
 	m := o.group.Members.Load()
 	if m.List.Next == nil { // another operator has ended the change

@@ -179,7 +179,8 @@ func TestDurableNodesThatForget(t *testing.T) {
 	}
 }
 
-// A server that has data of its own, and takes the place of a node, does not know that node's locks.
+// A server that has data of its own, and takes the place of a node, does not know that node's
+// locks.
 func TestServerInAnotherPlaceWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := start(t, "abcd")
@@ -198,8 +199,8 @@ func TestServerInAnotherPlaceWaits(t *testing.T) {
 	})
 }
 
-// MaxTTL is raised as the manual says, first in the clients. All nodes lose their data at once, and a
-// new client comes first. Nobody gets a key that another client holds.
+// MaxTTL is raised as the manual says, first in the clients. All nodes lose their data at once, and
+// a new client comes first. Nobody gets a key that another client holds.
 func TestPowerFailureAfterRaisedMaxTTL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := start(t, "abc")
@@ -233,8 +234,8 @@ func TestPowerFailureAfterRaisedMaxTTL(t *testing.T) {
 	})
 }
 
-// After MaxTTL was lowered, a restart wait is short, also for clients that have the old setting, and
-// doctor says how short. A lease that its holder extends by hand is not cut by the change.
+// After MaxTTL was lowered, a restart wait is short, also for clients that have the old setting,
+// and doctor says how short. A lease that its holder extends by hand is not cut by the change.
 func TestLoweredMaxTTL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := start(t, "abc")

@@ -68,8 +68,8 @@ func (g *Group) noteLook(index int, several *node.Error) (why *node.Error) {
 	return why
 }
 
-// checkAddress is [Group.SeveralServers] for an address that is not in the node's list. Those in the
-// list have led to one server before, so that few processes open further connections.
+// checkAddress is [Group.SeveralServers] for an address that is not in the node's list. Those in
+// the list have led to one server before, so that few processes open further connections.
 func (g *Group) checkAddress(ctx context.Context, options *redis.Options, connection redis.Cmdable, info Info) *node.Error {
 	if slices.ContainsFunc(info.List.all(), func(m Member) bool { return m.ID == info.ID && slices.Contains(m.Addrs, node.Addr(options)) }) {
 		return nil

@@ -143,8 +143,9 @@ func (c *copier) counts(l found) bool {
 	return c.Present().Won(have)
 }
 
-// copyAll is Copy for as many keys as one call of the script takes. It returns the locks that it has
-// copied. Others who try to get a key may have it on a node for a moment, so it tries several times.
+// copyAll is Copy for as many keys as one call of the script takes. It returns the locks that it
+// has copied. Others who try to get a key may have it on a node for a moment, so it tries several
+// times.
 func (c *copier) copyAll(ctx context.Context, keys []string) (copied []Stored) {
 	const tries, pause = 5, 20 * time.Millisecond
 	copied, blocked := c.copyOnce(ctx, keys)
@@ -164,8 +165,8 @@ func (c *copier) copyAll(ctx context.Context, keys []string) (copied []Stored) {
 	return copied
 }
 
-// copyOnce is one try of copyAll. blocked has the keys that a node has not taken, and the nodes that
-// have their locks.
+// copyOnce is one try of copyAll. blocked has the keys that a node has not taken, and the nodes
+// that have their locks.
 func (c *copier) copyOnce(ctx context.Context, keys []string) (copied []Stored, blocked map[string]quorum.Set) {
 	remaining := c.remaining()
 	gets := make([][]Stored, len(c.Nodes)) // by node

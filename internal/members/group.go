@@ -104,8 +104,8 @@ func (g *Group) addNode(m *Members, o *redis.Options) int {
 	return i
 }
 
-// Close closes all nodes, as [node.Node.Close] does, and returns their errors by index. When a majority
-// has confirmed everything, the others get less time.
+// Close closes all nodes, as [node.Node.Close] does, and returns their errors by index. When a
+// majority has confirmed everything, the others get less time.
 func (g *Group) Close(ctx context.Context) (m *Members, errs []error) {
 	g.mu.Lock()
 	first := !g.closed

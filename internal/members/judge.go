@@ -13,8 +13,8 @@ import (
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// This file decides whether the votes of each node count, and what it has to store (R6, R10). It does
-// no I/O.
+// This file decides whether the votes of each node count, and what it has to store (R6, R10). It
+// does no I/O.
 
 // view is what a client knows of one of its nodes.
 type view struct {
@@ -53,7 +53,8 @@ type verdict struct {
 	update  node.Update // what the node must store
 }
 
-// standing returns the one answer to whether a node may vote. In mode Plain, nodes remember nothing.
+// standing returns the one answer to whether a node may vote. In mode Plain, nodes remember
+// nothing.
 func (v view) standing(judged verdict, plain bool) *node.Standing {
 	if plain {
 		if judged.refusal == nil || judged.refusal.Code != node.WrongServer {

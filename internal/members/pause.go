@@ -17,8 +17,8 @@ type pause struct {
 	noticed clock.Instant
 }
 
-// Stepped keeps the node from granting for a restart wait, because keys may have expired early (A2),
-// unless it was this machine that stood still. It implements [node.Seat].
+// Stepped keeps the node from granting for a restart wait, because keys may have expired early
+// (A2), unless it was this machine that stood still. It implements [node.Seat].
 func (s *seat) Stepped(step node.Span, since clock.Instant) {
 	g := s.group
 	if s.wasPause(step, since) {
@@ -32,8 +32,8 @@ func (s *seat) Stepped(step node.Span, since clock.Instant) {
 }
 
 // wasPause reports whether the step that the node's clock seems to have made was a pause of this
-// machine: the clocks of a majority have made the same step. Then it tells the Listener for how long
-// leases have run on unnoticed.
+// machine: the clocks of a majority have made the same step. Then it tells the Listener for how
+// long leases have run on unnoticed.
 func (s *seat) wasPause(step node.Span, since clock.Instant) bool {
 	g := s.group
 	known := <-g.lastPause

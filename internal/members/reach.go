@@ -30,7 +30,8 @@ func withAddr(o *redis.Options, addr string) *redis.Options {
 	return &other
 }
 
-// dialer returns a Dialer for the node. It connects to the first of the node's addresses that answers.
+// dialer returns a Dialer for the node. It connects to the first of the node's addresses that
+// answers.
 func (s *seat) dialer(o *redis.Options) func(ctx context.Context, network, addr string) (net.Conn, error) {
 	return func(ctx context.Context, network, own string) (net.Conn, error) {
 		var failed error

@@ -39,8 +39,8 @@ func (g *Group) newSeat(index int, o *redis.Options) *seat {
 	return s
 }
 
-// Question returns what the node has to store. A list is given to a node that has lost its data only
-// while recent answers of the others confirm it: they may have another one by now.
+// Question returns what the node has to store. A list is given to a node that has lost its data
+// only while recent answers of the others confirm it: they may have another one by now.
 func (s *seat) Question() (node.Settings, node.Update) {
 	if s.node.Standing().Update != (node.Update{}) {
 		s.group.reconsider(func() {})
@@ -52,8 +52,8 @@ func (s *seat) Heard(info node.Info, sent clock.Instant) { s.group.setInfo(s, pa
 
 func (s *seat) Failed() { s.group.failed(s.index) }
 
-// Vouch finds out what the info alone does not say: whether the mark of a durable node that has just
-// started is void, and whether the address leads to one server.
+// Vouch finds out what the info alone does not say: whether the mark of a durable node that has
+// just started is void, and whether the address leads to one server.
 func (s *seat) Vouch(ctx context.Context, connection redis.Cmdable, info node.Info) {
 	g := s.group
 	if info.Durable && info.Uptime < node.RestartWait(info.Settings.MaxTTL) && info.Run != s.vouched {

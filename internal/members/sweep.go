@@ -16,8 +16,8 @@ type leftover struct {
 }
 
 // sweep deletes leftovers. They do no harm on a minority, but that may become a majority. A ticket
-// that is just being made looks the same. So sweep looks twice, and between the looks, every request
-// that was under way has met its deadline (R4).
+// that is just being made looks the same. So sweep looks twice, and between the looks, every
+// request that was under way has met its deadline (R4).
 func (c *copier) sweep(ctx context.Context, keys []string) {
 	first := c.leftovers(ctx, keys)
 	if len(first) == 0 {

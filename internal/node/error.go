@@ -41,7 +41,8 @@ const (
 	Overloaded       Code = "overloaded" // this process has more requests than the node answers
 )
 
-// A node answers, and grants no locks or is a danger. These are the names of redlock doctor's checks.
+// A node answers, and grants no locks or is a danger. These are the names of redlock doctor's
+// checks.
 const (
 	Forbidden     Code = "acl"
 	WrongServer   Code = "server" // its address leads to one that counts as another node, or to several
@@ -217,8 +218,8 @@ func serverError(err redis.Error) *Error {
 // ServerError explains an error that a script has got from its server, and replied as a text.
 func ServerError(text string) *Error { return serverError(replied(text)) }
 
-// about returns the error of a request for keys. If the Redis user may not use one of them, it names
-// the patterns that the user needs.
+// about returns the error of a request for keys. If the Redis user may not use one of them, it
+// names the patterns that the user needs.
 func (e *Error) about(keys []any) *Error {
 	said, _, _ := strings.Cut(e.Text, " (the Redis user needs")
 	var patterns []string

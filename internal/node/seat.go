@@ -12,7 +12,8 @@ import (
 
 // This file says when a node's queue reads the node's info, and whom it tells.
 
-// InfoInterval is how long a node's info may be used before it is read again with the next requests.
+// InfoInterval is how long a node's info may be used before it is read again with the next
+// requests.
 const InfoInterval = time.Second
 
 // Seat is a node's place among the nodes of its locker. It learns what the node's queue finds out,

@@ -13,8 +13,8 @@ import (
 // why not. Package members makes it, whenever it learns something new. It does not change.
 // [Standing.refuses] applies it to a request.
 //
-// Requests carry its Meta, and the server refuses them if it has another one. So a vote always comes
-// from the server, and the data, that the Standing is about.
+// Requests carry its Meta, and the server refuses them if it has another one. So a vote always
+// comes from the server, and the data, that the Standing is about.
 type Standing struct {
 	Meta   string        // the value of the node's meta key; empty: none is known
 	List   int64         // the number of its list of nodes; 0: it has none
@@ -40,9 +40,9 @@ func (n *Node) Standing() *Standing { return n.standing.Load() }
 // Publish replaces the node's standing.
 func (n *Node) Publish(s *Standing) { n.standing.Store(s) }
 
-// NotGranting returns why this client does not count new grants of the node, or nil. The server keeps
-// its restart wait itself: see [Standing.waitError]. Only a node that is not set up yet is Excluded
-// for it.
+// NotGranting returns why this client does not count new grants of the node, or nil. The server
+// keeps its restart wait itself: see [Standing.waitError]. Only a node that is not set up yet is
+// Excluded for it.
 func (s *Standing) NotGranting() *Error { return cmp.Or(s.Excluded, s.NoWrites, s.Stepped()) }
 
 // Stepped returns an error while the node must not grant because its clock has stepped.
@@ -56,8 +56,8 @@ func (s *Standing) Stepped() *Error {
 	return nil
 }
 
-// Refusal returns why the node refuses this client, or nil: it has other settings, belongs to another
-// deployment, or is not in the list. A new node does not refuse: it only has to wait.
+// Refusal returns why the node refuses this client, or nil: it has other settings, belongs to
+// another deployment, or is not in the list. A new node does not refuse: it only has to wait.
 func (s *Standing) Refusal() *Error {
 	if s.Excluded == nil || s.Excluded.Code == Waits {
 		return nil
@@ -65,12 +65,12 @@ func (s *Standing) Refusal() *Error {
 	return s.Excluded
 }
 
-// IsWrongServer reports whether the node's address leads to a server that counts as another node, or
-// to several.
+// IsWrongServer reports whether the node's address leads to a server that counts as another node,
+// or to several.
 func (s *Standing) IsWrongServer() bool { return s.Excluded != nil && s.Excluded.Code == WrongServer }
 
-// refuses returns why the node's yes to a request does not count, or nil. A holder needs less than a
-// newcomer, and every node accepts releases.
+// refuses returns why the node's yes to a request does not count, or nil. A holder needs less than
+// a newcomer, and every node accepts releases.
 func (s *Standing) refuses(r *Request) *Error {
 	var why *Error
 	switch {

@@ -22,8 +22,8 @@ const (
 	// writeBackMargin is added to the next fence after a node refused to write back the last one;
 	// doubled after each refusal (R5).
 	writeBackMargin = 2 * time.Millisecond
-	// promptRound is for how long the votes of a grant round need no confirmation: see [Attempt.prompt].
-	// [RegrantAfter] relies on it for the rounds of all other clients.
+	// promptRound is for how long the votes of a grant round need no confirmation: see
+	// [Attempt.prompt]. [RegrantAfter] relies on it for the rounds of all other clients.
 	promptRound = 400 * time.Millisecond
 )
 

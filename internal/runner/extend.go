@@ -102,8 +102,8 @@ type refusal interface {
 }
 
 // forced returns a node's refusal that says who has run redlock unlock --force, if that has
-// replaced the key on so many nodes that the others are no majority. Then nobody gets the key before
-// the lease would have ended. Otherwise forced returns nil.
+// replaced the key on so many nodes that the others are no majority. Then nobody gets the key
+// before the lease would have ended. Otherwise forced returns nil.
 //
 // The error of an extension has only the answers that decided it: with one of three nodes down,
 // a single refusal. Of later answers the observer learns that they are refusals, and not why.

@@ -57,7 +57,8 @@ func (k *longKey) holders(servers []*memory.Node) []*memory.Node {
 	})
 }
 
-// writing is called before a key is written. It returns what notes on which servers the key is then.
+// writing is called before a key is written. It returns what notes on which servers the key is
+// then.
 func (l *ledger) writing() (written func(k *longKey, servers, list []*memory.Node)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -152,8 +153,8 @@ func (l *ledger) update(change func()) {
 // stays reports whether the key must be on the nodes now.
 func (k longKey) stays() bool { return !k.lost && !k.used && time.Now().Before(k.until) }
 
-// useLongKeys makes tickets, runs jobs and uses both, whatever the operator does, until ctx ends. It
-// does each in a process that goes on running, or in one that ends as a command does.
+// useLongKeys makes tickets, runs jobs and uses both, whatever the operator does, until ctx ends.
+// It does each in a process that goes on running, or in one that ends as a command does.
 func (s *site) useLongKeys(ctx context.Context, r *rand.Rand) {
 	for i := 0; pause(ctx, exponential(r, time.Duration(s.leastTTL.Load()))); i++ {
 		p := pick(r, s.processes...).Load()

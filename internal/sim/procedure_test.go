@@ -169,7 +169,8 @@ func (s *site) nodeAway() bool {
 	return true
 }
 
-// oneFileOff turns the file of one durable node off, by mistake. Then that node restarts, or all do.
+// oneFileOff turns the file of one durable node off, by mistake. Then that node restarts, or all
+// do.
 func (s *site) oneFileOff() bool {
 	if !s.durable || len(s.given) < 3 {
 		return false

@@ -225,7 +225,8 @@ func restartWait(maxTTL time.Duration) time.Duration {
 	return time.Duration(float64(maxTTL+clock.Drift(maxTTL)) / (1 - drift))
 }
 
-// probe checks that every process gets a free key within that time, and so does one that starts now.
+// probe checks that every process gets a free key within that time, and so does one that starts
+// now.
 func (s *site) probe(within time.Duration) {
 	ctx, cancel := context.WithTimeout(context.Background(), within+slack)
 	defer cancel()

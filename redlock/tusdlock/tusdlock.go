@@ -55,7 +55,8 @@ func Middleware(tusd http.Handler) http.Handler {
 type cancelKey struct{}
 
 // errLost is the cause with which a request ends when its lease is lost. tusd sends the first error
-// to the client. It stops reading the request's body only for causes of its own, such as the second.
+// to the client. It stops reading the request's body only for causes of its own, such as the
+// second.
 var errLost = errors.Join(
 	handler.NewError("ERR_LOCK_LOST", "the server has lost its lock on the upload: resume it", http.StatusServiceUnavailable),
 	handler.ErrUploadInterrupted,

@@ -31,8 +31,8 @@ type Task struct {
 	For     time.Duration
 }
 
-// Work is the main function of a turn's process. It exchanges JSON messages: it reads a [Task], says
-// when the warm-up is over, measures after the next message, and writes the [Result].
+// Work is the main function of a turn's process. It exchanges JSON messages: it reads a [Task],
+// says when the warm-up is over, measures after the next message, and writes the [Result].
 func Work(ctx context.Context, input io.Reader, output io.Writer) error {
 	in := json.NewDecoder(input)
 	out := json.NewEncoder(output)

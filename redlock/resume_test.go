@@ -76,8 +76,10 @@ func TestHolderIsNoNewcomer(t *testing.T) {
 					if err := call(t, l, " "+ticket+"\r\n"); err != nil {
 						t.Error(err)
 					}
-					if err := call(t, l, ticket); !errors.Is(err, redlock.ErrLost) {
-						t.Errorf("a second time: got %v", err)
+					for name, again := range holdersCalls {
+						if err := again(t, l, ticket); !errors.Is(err, redlock.ErrLost) {
+							t.Errorf("%s afterwards: got %v", name, err)
+						}
 					}
 				})
 			})

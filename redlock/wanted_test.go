@@ -6,9 +6,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
-	"github.com/redis/go-redis/v9"
 )
 
 // A lease is not wanted because of a caller that waited for the lease before it, whichever of the
@@ -195,6 +197,24 @@ func TestWantedOfSemaphore(t *testing.T) {
 			go s.Acquire(t.Context())
 			if got := isWanted(lease, time.Second); got != want {
 				t.Errorf("with another slot free %t: wanted %t", !want, got)
+			}
+		}
+	})
+}
+
+// The grant of a round that is over may reach one node late. So that node's word alone does not
+// count.
+func TestOneNodeMakesNoLeaseWanted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 3)
+		l, _ := nodes.process(t, redlock.Config{}, 0)
+		lease := mustLock(t, l, "k")
+		lease.Wanted()
+		time.Sleep(100 * time.Millisecond)
+		for i, n := range nodes[:2] {
+			n.Publish("quorumlock:wanted-of:"+protocol.Value(lease.Owner()).Process(), lease.Owner()+" k")
+			if got := isWanted(lease, 3*time.Second); got != (i == 1) {
+				t.Errorf("after %d of 3 nodes: wanted is %t", i+1, got)
 			}
 		}
 	})

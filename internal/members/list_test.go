@@ -414,7 +414,10 @@ func TestEarlierAnswersConfirmNoList(t *testing.T) {
 		all['a'].SetFault(memory.Cut)
 		all['b'].SetFault(memory.Cut)
 		all['c'].Restart(true)
-		_, _ = l.Check(t.Context())
+		for range 2 { // the first notices the loss, and the second would mend it
+			_, _ = l.TryLock(t.Context(), "k")
+			_, _ = l.Check(t.Context())
+		}
 		if list, err := all['c'].Get("quorumlock:nodes"); err == nil {
 			t.Errorf("the node has got %s", list)
 		}

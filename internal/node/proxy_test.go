@@ -57,12 +57,15 @@ func TestProxyThatHangsUpAtHello(t *testing.T) {
 					go func() {
 						defer server.Close()
 						handle(server)
+						// Unlike a socket, a pipe that is closed refuses a deadline, and then nobody reads it.
+						time.Sleep(time.Millisecond)
 					}()
 					return own, nil
 				}
 				client := node.Connect(t.Context(), &redis.Options{Dialer: dial}, time.Second)
 				defer client.Close()
 				got := node.Explain(client.Ping(t.Context()).Err(), time.Second)
+				time.Sleep(time.Second) // until the servers have hung up
 				if !strings.Contains(got.Error(), c.want) || got.Permanent != (c.want == proxy) {
 					t.Errorf("got %q, permanent: %t; want %q", got, got.Permanent, c.want)
 				}

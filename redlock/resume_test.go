@@ -3,7 +3,6 @@ package redlock_test
 import (
 	"errors"
 	"fmt"
-	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -345,9 +344,7 @@ func TestCloseWhileTicketIsSaved(t *testing.T) {
 		errShutdown := errors.New("shutdown")
 		save := func(redlock.Ticket) error {
 			closing.Go(func() { _ = l.Close() })
-			for range 100000 { // Close waits for a mutex, so that fake time stands still
-				runtime.Gosched()
-			}
+			time.Sleep(time.Second)
 			return errShutdown
 		}
 		if _, err := l.ExtendTicket(t.Context(), ticket, redlock.Extension{Save: save}); !errors.Is(err, errShutdown) {

@@ -244,10 +244,11 @@ func (s *site) restart(with data, nodes ...*memory.Node) {
 
 // restore is for nodes that have all lost their list. Clients that start now do not know it either,
 // and set the nodes up by their own MaxTTL and addresses. So the operator waits for the longest
-// restart wait of all clients, and sets the list again.
+// restart wait of all clients, and sets the list again. A client that brings the old list back
+// meanwhile may begin a second wait.
 func (s *site) restore() {
 	longest := slices.Max(maxTTLs)
-	s.doctor(longest, restartWait(longest))
+	s.doctor(longest, 2*restartWait(longest))
 	if !s.failed() {
 		s.change(s.given, s.listTTL)
 		time.Sleep(time.Second) // until clients that were refused ask again

@@ -17,6 +17,7 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/history"
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -320,7 +321,7 @@ func (w *world) search(last bool) {
 	for i, n := range w.nodes {
 		var left []string
 		for _, key := range n.Keys() {
-			if owner, err := n.Get(key); err == nil && key != "job" && !strings.HasPrefix(key, "quorumlock:") {
+			if owner, err := n.Get(key); err == nil && key != "job" && !strings.HasPrefix(key, "quorumlock:") && !w.strayTicket(key, owner) {
 				left = append(left, fmt.Sprintf("%s of %s for %v", key, owner, n.TTL(key)))
 			}
 		}
@@ -331,6 +332,18 @@ func (w *world) search(last bool) {
 			w.broken("nothing is left after release: node %d still has %q", i+1, left)
 		}
 	}
+}
+
+// strayTicket reports whether owner is a ticket that only a minority has under key. A node that is
+// late for the end of a ticket may keep it until redlock doctor runs: see docs/safety.md.
+func (w *world) strayTicket(key, owner string) bool {
+	count := 0
+	for _, n := range w.nodes {
+		if value, _ := n.Get(key); value == owner {
+			count++
+		}
+	}
+	return protocol.Value(owner).Ticket() && 2*count <= len(w.nodes)
 }
 
 // broken notes a promise that was not kept.

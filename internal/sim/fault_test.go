@@ -274,7 +274,8 @@ func (w *world) rush(r *rand.Rand) {
 			all.Go(func() {
 				began := time.Now()
 				lease, err := away.locker.Lock(context.Background(), fmt.Sprint("rush/", i))
-				if took := time.Since(began); err != nil || took > 3*time.Second {
+				// From far away, a round takes two round trips: its votes have to be confirmed (R2).
+				if took := time.Since(began); err != nil || took > 6*time.Second {
 					w.broken("one of many callers got %v after %v", err, took)
 				}
 				_ = lease.Unlock(context.Background())

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"time"
@@ -14,29 +15,22 @@ func newExtend() *cobra.Command {
 	cmd := &cobra.Command{Use: "extend [TICKET]", Short: "Keep a lock for longer, and print a new ticket", Args: cobra.MaximumNArgs(1)}
 	keep := addFor(cmd, "the new ticket is good for `TIME` from now")
 	cmd.Flags().String(nameFlag, "", "`NAME` that others are shown for the ticket; by default it stays")
-	return onNodes(cmd, func(c *call) error { return c.extend(*keep) })
+	return onNodes(cmd, func(c *call) error {
+		return c.withTicket(func(ctx context.Context, l *redlock.Locker, old string) error {
+			return c.extend(ctx, l, old, *keep)
+		})
+	})
 }
 
 // extend replaces a ticket by one that is good for keep. The old one stays if the new one cannot be
 // printed.
-func (c *call) extend(keep time.Duration) error {
-	old, err := c.givenTicket()
-	if err != nil {
-		return err
-	}
-	l, err := c.dial()
-	if err != nil {
-		return err
-	}
-	defer l.Close()
-	ctx, stop := c.interruptible()
-	defer stop()
+func (c *call) extend(ctx context.Context, l *redlock.Locker, old string, keep time.Duration) error {
 	var unprinted error
 	save := func(t redlock.Ticket) error {
 		unprinted = c.printTicket(ticket{Key: t.Key, Ticket: t.Text, Fence: t.Fence, Left: float64(t.Left.Milliseconds())})
 		return unprinted
 	}
-	_, err = l.ExtendTicket(ctx, old, redlock.Extension{For: keep, Shorten: c.flags.Changed("for"), Save: save})
+	_, err := l.ExtendTicket(ctx, old, redlock.Extension{For: keep, Shorten: c.flags.Changed("for"), Save: save})
 	advice := "go on with the old ticket"
 	if err != nil && !takenBack(l) {
 		advice = "if the old ticket does not work any more, redlock unlock --force frees the key"

@@ -14,6 +14,7 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/redlock"
 )
 
 func newUnlock() *cobra.Command {
@@ -30,23 +31,12 @@ func newUnlock() *cobra.Command {
 		if *force {
 			return c.force(c.args[0])
 		}
-		return c.unlock()
+		return c.withTicket(c.unlock)
 	})
 }
 
 // unlock releases the lock of a ticket.
-func (c *call) unlock() error {
-	text, err := c.givenTicket()
-	if err != nil {
-		return err
-	}
-	l, err := c.dial()
-	if err != nil {
-		return err
-	}
-	defer l.Close()
-	ctx, stop := c.interruptible()
-	defer stop()
+func (c *call) unlock(ctx context.Context, l *redlock.Locker, text string) error {
 	t, err := l.UnlockTicket(ctx, text)
 	if err != nil && len(c.args) > 0 && !isTicket(text) {
 		return errors.New("not a ticket: to free a key, use redlock unlock --force KEY")

@@ -110,6 +110,20 @@ var searches = []struct {
 	{"ticket", "R=2 STRANGER=0 VARIANT=ALWAYS_BACK", refuted, 0, "a ticket that has given a lease may not be put back"},
 	{"ticket", "R=1 VARIANT=CANARY", reached, 0, "the model does resume a lease"},
 
+	// Readers (R11).
+	{"readers", "", holds, 280_000, "a writer is alone, and a reader that is gone costs its own TTL"},
+	{"readers", "QUEUE=1", holds, 100_000, "later readers do not overtake a writer that waits"},
+	{"readers", "FENCES=1", holds, 20_000, "a reader's fence lies between those of the writers before and after it"},
+	{"readers", "VARIANT=ONE_TTL", refuted, 0, "each reader may extend its own time only"},
+	{"readers", "VARIANT=EXPIRED_COUNTS", refuted, 0, "a reader must expire while others go on"},
+	{"readers", "VARIANT=FIRST_LEAVES", refuted, 0, "a release may remove one reader only"},
+	{"readers", "VARIANT=KEY_FIRST", refuted, 0, "the key may not expire before its last reader"},
+	{"readers", "LOSSES=1 VARIANT=NO_WAIT", refuted, 0, "the restart wait is for readers, too"},
+	{"readers", "WRITERS=2 FENCES=1 VARIANT=NO_WRITE_BACK", refuted, 0, "a reader's fence must be stored on a majority"},
+	{"readers", "FENCES=1 VARIANT=READER_BEHIND", refuted, 0, "a reader's fence may not be below the counter"},
+	{"readers", "QUEUE=1 VARIANT=PAST_WRITER", refuted, 0, "a node must refuse readers while a writer waits"},
+	{"readers", "VARIANT=CANARY", reached, 0, "the model does let two readers hold the key"},
+
 	// Other nodes while clients run (R10).
 	{"members", "GROW=1", holds, 170_000, "there is one holder while one node becomes three"},
 	{"members", "SHRINK=1", holds, 89_000, "and while three nodes become one"},
@@ -137,6 +151,9 @@ var searches = []struct {
 	{"rounds", "ORDERED=1 TRIES=2", holds, 1_600_000, "two tries without tombstones"},
 	{"sets", "N=2 A=3", holds, 1_000_000, "three sets"},
 	{"ticket", "", holds, 1_200_000, "two processes with the ticket, and one without"},
+	{"readers", "FORCE=1", holds, 660_000, "an operator ends the leases of readers by force"},
+	{"readers", "WRITERS=2 FENCES=1", holds, 820_000, "fences of two readers and two writers"},
+	{"readers", "LOSSES=1", holds, 2_000_000, "a node that has readers loses its data"},
 	{"members", "", holds, 1_900_000, "one of three nodes is replaced"},
 	{"members", "SPLIT=1 OPERATORS=2 LOSSES=1", holds, 570_000, "two operators want different lists, and a node loses its data"},
 	{"members", "GROW=1 LOSSES=1", holds, 530_000, "one node becomes three, and a new one loses its data"},

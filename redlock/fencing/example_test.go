@@ -63,3 +63,13 @@ func ExampleWritten_transaction() {
 	}
 	_ = fenced
 }
+
+// A reader notes its fence in the row that it reads, and writers compare theirs with both columns.
+func ExampleRead() {
+	balanceOf := func(ctx context.Context, db *sql.DB, fence uint64, id string) (balance int64, err error) {
+		err = fencing.Read(db.QueryRowContext(ctx, `UPDATE accounts SET read_fence = GREATEST(read_fence, $1)
+			WHERE id = $2 AND fence <= $1 RETURNING balance`, fence, id).Scan(&balance))
+		return balance, err
+	}
+	_ = balanceOf
+}

@@ -1,14 +1,15 @@
 -- Is put before a caller's script, and refuses a fence that is smaller than an earlier one.
 --
 -- KEYS   those of the caller's script, and then the key that keeps the largest fence
--- ARGV   those of the caller's script, and then the fence: a number below 2^53, which Lua holds exactly
+-- ARGV   those of the caller's script, and then the fence: a number below 2^53, which Lua holds
+--        exactly
 --
 -- Replies the error "STALE n", where n is the largest fence, or what the caller's script returns.
 do
   local key, fence = table.remove(KEYS), table.remove(ARGV)
   local largest = redis.call('GET', key)
   if largest and tonumber(largest) > tonumber(fence) then
-    return redis.error_reply('STALE ' .. largest)
+    return redis.error_reply('STALE ' .. string.match(largest, '^%d*')) -- read.lua says what may follow
   end
   redis.call('SET', key, fence)
 end

@@ -7,6 +7,10 @@
 // statement or transaction of SQL, whose result [Written] reads, or by one script of Redis, a
 // [Script].
 //
+// Readers (Locker.RLock) have fences, too. The storage then makes two checks. It refuses a read whose
+// fence is smaller than that of a write, and a write whose fence is not larger than that of a read:
+// see [Read] and [Script.Read].
+//
 // The largest fence must be kept as long and as safely as the data: storage that forgets it accepts
 // a stale holder.
 package fencing
@@ -22,9 +26,9 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// ErrStale matches the error of a write whose fence is smaller than an earlier one: a later holder
-// of the lock has written. Stop what it protected; another try fails as well.
-var ErrStale = errors.New("fencing: stale fence: a later holder of the lock has written")
+// ErrStale matches the error of a write or a read whose fence is too small: a later holder of the
+// lock has been there. Stop what it protected; another try fails as well.
+var ErrStale = errors.New("fencing: stale fence: a later holder of the lock has been there")
 
 // Written returns the error of a SQL statement that compares fences. It matches [ErrStale] when the
 // statement has changed no row:
@@ -53,17 +57,44 @@ func Written(result sql.Result, err error) error {
 	return nil
 }
 
-//go:embed fenced.lua
-var fenced string
+// Read returns the error of a SQL statement by which a reader compares fences and reads a row. It
+// matches [ErrStale] when the statement has returned no row:
+//
+//	err := fencing.Read(db.QueryRowContext(ctx,
+//		`UPDATE accounts SET read_fence = GREATEST(read_fence, $1)
+//		WHERE id = $2 AND fence <= $1 RETURNING balance`,
+//		lease.Fence(), id).Scan(&balance))
+//
+// The row has the column of [Written], and
+//
+//	read_fence BIGINT NOT NULL DEFAULT 0
+//
+// Writers add "AND read_fence < $2" to their condition. It is < because a reader may have the fence
+// of the writer before it.
+func Read(scanned error) error {
+	if errors.Is(scanned, sql.ErrNoRows) {
+		return ErrStale
+	}
+	return scanned
+}
+
+var (
+	//go:embed fenced.lua
+	beforeWrite string
+	//go:embed read.lua
+	beforeRead string
+)
 
 // Script is a Lua script that is not run for a stale fence. It is safe for concurrent use.
-type Script struct{ script *redis.Script }
+type Script struct{ write, read *redis.Script }
 
 // NewScript returns a script that runs source, with the KEYS and ARGV of the call, unless the fence
 // of the call is stale:
 //
 //	var deposit = fencing.NewScript(`return redis.call('INCRBY', KEYS[1], ARGV[1])`)
-func NewScript(source string) *Script { return &Script{redis.NewScript(fenced + source)} }
+func NewScript(source string) *Script {
+	return &Script{write: redis.NewScript(beforeWrite + source), read: redis.NewScript(beforeRead + source)}
+}
 
 // Run runs the script for the holder of fence. The largest is kept beside the first key for ever.
 //
@@ -72,6 +103,17 @@ func NewScript(source string) *Script { return &Script{redis.NewScript(fenced + 
 // Redis must not lose writes: a replica that is promoted might not know the largest fence. With
 // Redis Cluster, a key that has braces needs a complete hash tag: {a}b, and not a{b or {}a.
 func (s *Script) Run(ctx context.Context, client redis.Scripter, fence uint64, keys []string, args ...any) *redis.Cmd {
+	return run(ctx, s.write, client, fence, keys, args)
+}
+
+// Read is like [Script.Run], for a reader of the lock, whose script only reads. The error matches
+// [ErrStale] when a writer with a larger fence has written. The fences of other readers do not
+// matter. From now on, Run refuses the writers that came before this reader.
+func (s *Script) Read(ctx context.Context, client redis.Scripter, fence uint64, keys []string, args ...any) *redis.Cmd {
+	return run(ctx, s.read, client, fence, keys, args)
+}
+
+func run(ctx context.Context, script *redis.Script, client redis.Scripter, fence uint64, keys []string, args []any) *redis.Cmd {
 	cmd := redis.NewCmd(ctx)
 	switch {
 	case len(keys) == 0:
@@ -81,7 +123,7 @@ func (s *Script) Run(ctx context.Context, client redis.Scripter, fence uint64, k
 		cmd.SetErr(errors.New("fencing: fence 0 belongs to no lease: locks of mode Plain have no fences"))
 		return cmd
 	}
-	cmd = s.script.Run(ctx, client, append(keys[:len(keys):len(keys)], fenceKey(keys[0])), append(args[:len(args):len(args)], fence)...)
+	cmd = script.Run(ctx, client, append(keys[:len(keys):len(keys)], fenceKey(keys[0])), append(args[:len(args):len(args)], fence)...)
 	if err := cmd.Err(); err != nil && strings.HasPrefix(err.Error(), "STALE ") {
 		cmd.SetErr(fmt.Errorf("%w (%d is smaller than %s)", ErrStale, fence, strings.TrimPrefix(err.Error(), "STALE ")))
 	} else if err != nil && strings.HasPrefix(err.Error(), "CROSSSLOT") {

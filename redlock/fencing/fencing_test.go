@@ -2,6 +2,7 @@ package fencing_test
 
 import (
 	"context"
+	"database/sql"
 	"database/sql/driver"
 	"errors"
 	"fmt"
@@ -154,5 +155,51 @@ func TestWritten(t *testing.T) {
 	}
 	if err := fencing.Written(driver.ResultNoRows, nil); err == nil || errors.Is(err, fencing.ErrStale) {
 		t.Errorf("a driver that does not count rows: got %v want another error than ErrStale", err)
+	}
+}
+
+// A read is refused below the fence of a write, whatever other readers have. A write is refused up to
+// the fence of a read.
+func TestReadersAndWriters(t *testing.T) {
+	const base = 3591778160616448 // as large as real fences are
+	servers(t, func(t *testing.T, client *redis.Client) {
+		script := fencing.NewScript(`return 1`)
+		for i, step := range []struct {
+			reads bool
+			fence uint64
+			stale bool
+		}{
+			{reads: true, fence: 3},
+			{fence: 3, stale: true},
+			{fence: 10},
+			{reads: true, fence: 9, stale: true},
+			{reads: true, fence: 10},
+			{fence: 10, stale: true},
+			{reads: true, fence: 20},
+			{reads: true, fence: 15},
+			{reads: true, fence: 9, stale: true},
+			{fence: 20, stale: true},
+			{fence: 21},
+			{fence: 21},
+			{reads: true, fence: 20, stale: true},
+		} {
+			run := script.Run
+			if step.reads {
+				run = script.Read
+			}
+			err := run(t.Context(), client, base+step.fence, []string{"k"}).Err()
+			if errors.Is(err, fencing.ErrStale) != step.stale || !step.stale && err != nil || strings.Contains(fmt.Sprint(err), ".0") {
+				t.Errorf("step %d, %+v: got %v", i, step, err)
+			}
+		}
+	})
+}
+
+// A statement that has returned no row was stale, and other errors are kept.
+func TestRead(t *testing.T) {
+	for scanned, want := range map[error]error{nil: nil, sql.ErrNoRows: fencing.ErrStale, sql.ErrConnDone: sql.ErrConnDone} {
+		if got := fencing.Read(scanned); got != want {
+			t.Errorf("got %v for %v, want %v", got, scanned, want)
+		}
 	}
 }

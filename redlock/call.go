@@ -136,11 +136,15 @@ func (c *call) newAttempt(ctx context.Context) *attempt {
 	if m := l.group.Members.Load(); target.ticket != nil && m.Changing() {
 		l.copyTicket(ctx, m, target)
 	}
+	id := protocol.NewOwnerID(l.process, time.Now())
+	if target.reads {
+		id = protocol.ReaderID(id)
+	}
 	a := &attempt{
 		locker:     l,
 		params:     c.params,
 		resource:   target,
-		owner:      node.NewOwner(protocol.NewOwnerID(l.process, time.Now()), target.keys...),
+		owner:      node.NewOwner(id, target.keys...),
 		mayReplace: c.mayReplace,
 		returns:    c.returns,
 		decided:    make(chan struct{}, 1),

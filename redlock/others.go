@@ -19,6 +19,7 @@ import (
 type othersWait struct {
 	core          *core
 	key           string         // under which this process is in the nodes' wait queues
+	process       string         // its id there
 	wait          *protocol.Wait // decides when to try again
 	place         node.Place
 	mayBeQueuedOn quorum.Set            // nodes that may have this process in their wait queues
@@ -28,16 +29,24 @@ type othersWait struct {
 
 // newOthersWait returns how this process waits from now on, and subscribes to notifications if the
 // nodes send any. It does not block.
-func (c *core) newOthersWait(now clock.Instant, key string, notified bool) *othersWait {
+func (c *core) newOthersWait(now clock.Instant, r *resource, notified bool) *othersWait {
 	c.waitingQueues++
 	if notified {
 		for _, n := range c.group.Members.Load().Voters {
 			n.Subscribe()
 		}
 	}
-	o := &othersWait{core: c, key: key, reservedOn: make(map[string]quorum.Set)}
+	o := &othersWait{core: c, key: r.keys[0], process: c.waitsAs(r.reads), reservedOn: make(map[string]quorum.Set)}
 	o.beginAgain(now)
 	return o
+}
+
+// waitsAs returns the id of this process's readers or writers in the nodes' wait queues.
+func (c *core) waitsAs(reads bool) string {
+	if reads {
+		return node.ReadersOf(c.process)
+	}
+	return c.process
 }
 
 // beginAgain notes that this process wants a key that it did not want before, or has given back.
@@ -100,7 +109,7 @@ func (o *othersWait) stop() {
 	}
 	members := o.core.group.Members.Load()
 	for key, nodes := range o.reservedOn {
-		leave := members.Leave(key, o.core.process)
+		leave := members.Leave(key, o.process)
 		nodes.Each(func(index int) { members.Nodes[index].Send(leave) })
 	}
 	o.core.waitingQueues--

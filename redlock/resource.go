@@ -14,6 +14,7 @@ type resource struct {
 	name    string   // in errors
 	keys    []string // sorted
 	invalid error    // why it cannot be locked; nil: it can
+	reads   bool     // the caller shares the one key with other readers
 
 	semaphore *Semaphore // nil for keys, and for a resumed slot
 	slots     int        // the semaphore's limit; 0 for keys
@@ -25,6 +26,14 @@ type resource struct {
 // oneKey returns the resource of a single key.
 func oneKey(key string) *resource {
 	return &resource{name: key, keys: []string{key}, invalid: checkKey(key)}
+}
+
+// queue returns the name of the queue in which callers of this process wait for the resource.
+func (r *resource) queue() string {
+	if r.reads {
+		return readersQueue(r.keys[0])
+	}
+	return queueOf(r.keys[0])
 }
 
 // checkKey returns what is wrong with a key, or nil.

@@ -67,10 +67,10 @@ func (r rivals) split(now clock.Instant, lost *failure, undoTime time.Duration) 
 		if reply.Vote != protocol.Refused {
 			continue
 		}
-		other := r[reply.Value]
+		other := r[reply.Value.Lock()]
 		if other == nil {
 			other = &rival{since: now}
-			r[reply.Value] = other
+			r[reply.Value.Lock()] = other
 		}
 		other.nodes = other.nodes.With(i)
 		if lost.members.Rule.Won(other.nodes) || now.Sub(other.since) > undoTime {

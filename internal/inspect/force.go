@@ -50,7 +50,7 @@ func (d *Deployment) Force(ctx context.Context, key, by string) (k Key, ended bo
 	if had.State == Unclear {
 		had = before.perhaps
 	}
-	k.Owner, k.Holder, k.Age = had.Owner, had.Holder, had.Age
+	k.Owner, k.Holder, k.Age, k.Readers = had.Owner, had.Holder, had.Age, had.Readers
 	if count < s.Need {
 		k.Error = cmp.Or(errs...)
 	}

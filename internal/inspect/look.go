@@ -16,10 +16,11 @@ import (
 type seen struct {
 	// Holder is empty if nobody has the key. Unless it is Ours, it may be secret, and serves only to
 	// compare the nodes.
-	Holder protocol.Value
-	Ours   bool          // this library has stored Holder
-	Name   string        // who the holder's process is; empty: unknown
-	Left   time.Duration // until the key expires
+	Holder  protocol.Value
+	Ours    bool          // this library has stored Holder
+	Name    string        // who has it, as [protocol.Value.Holders] says; empty: unknown
+	Readers int           // how many readers these are
+	Left    time.Duration // until the key expires
 	// Fence is that of the first holder of the last lease; later ones in its process have up to 127
 	// more. 0: unknown.
 	Fence   uint64
@@ -75,10 +76,10 @@ func parseSeen(result any) seen {
 	s := seen{
 		Holder:  protocol.Value(holder),
 		Ours:    fields[2] == int64(1),
-		Name:    protocol.ShownName(name),
 		Left:    time.Duration(left) * time.Millisecond,
 		Waiting: int(waiting),
 	}
+	s.Name, s.Readers = s.Holder.Holders(name)
 	ticks, _ := strconv.ParseUint(counter, 10, 64)
 	s.Fence = ticks * protocol.MaxHolders
 	s.Slots, _ = strconv.Atoi(slots)

@@ -230,7 +230,7 @@ func (s Stored) same(other Stored) bool { return s.Value == other.Value }
 
 // lasts reports whether a value is a lock that outlasts a lease.
 func (c *copier) lasts(s Stored) bool {
-	return s.Left > 0 && (s.Value.Ticket() || s.Value.Over() || s.Value.FollowsList() && s.Left > c.stored.MaxTTL)
+	return s.Left > 0 && (s.Value.Ticket() || s.Value.Over() || s.Value.FollowsList() && !s.Value.Reader() && s.Left > c.stored.MaxTTL)
 }
 
 // nodesWith returns the nodes that have the lock s. A node may have missed that a job has ended, or
@@ -254,7 +254,8 @@ func (c *copier) lockOf(stored onNodes) (best found) {
 	count := func(nodes quorum.Set) int { return (nodes & c.Present().Members()).Len() }
 	for _, s := range stored {
 		beside := strings.HasPrefix(s.Key, node.Prefix) && !strings.HasPrefix(s.Key, node.SlotPrefix)
-		if s.Left <= 0 || !s.Value.Ours() && !beside {
+		// Readers have no tickets: those that are alive bring their own entries.
+		if s.Left <= 0 || !s.Value.Ours() && !beside || s.Value.Reader() {
 			continue
 		}
 		l := found{s, c.nodesWith(stored, s)}

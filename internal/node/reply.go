@@ -63,7 +63,7 @@ func (n *Node) readHeld(c *scriptCall, reply []any) bool {
 			r.reply.Value = protocol.Value(holder)
 			if r.Op == protocol.Extend {
 				r.reply.Vote = protocol.Refused
-				if holder == "" {
+				if holder == "" || r.owner.reads && r.reply.Value.Reader() { // others may have got it back first
 					r.reply.Err = n.forgot()
 				}
 			}
@@ -127,7 +127,7 @@ func (r *pending) parseRefusal(result any) protocol.Reply {
 	if len(fields) < 3 {
 		return protocol.Reply{Err: unexpected(result)}
 	}
-	fields = append(fields, nil, nil, nil) // those that may be missing
+	fields = append(fields, nil, nil, nil, nil) // those that may be missing
 	left, _ := fields[0].(int64)
 	index, _ := fields[1].(int64)
 	holder, _ := fields[2].(string)
@@ -138,8 +138,19 @@ func (r *pending) parseRefusal(result any) protocol.Reply {
 	before, _ := fields[3].(int64)
 	name, _ := fields[4].(string)
 	taken, _ := fields[5].(string)
-	return protocol.Reply{Vote: protocol.Refused, Key: key, Value: protocol.Value(holder), Left: time.Duration(max(0, left)) * time.Millisecond,
-		Before: max(0, int(before)), Name: protocol.ShownName(name), Taken: taken}
+	reply := protocol.Reply{
+		Vote:   protocol.Refused,
+		Key:    key,
+		Value:  protocol.Value(holder),
+		Left:   time.Duration(max(0, left)) * time.Millisecond,
+		Before: max(0, int(before)),
+		Taken:  taken,
+	}
+	reply.Name, reply.Readers = reply.Value.Holders(name)
+	if writer, waits := fields[6].(string); waits {
+		reply.Writer = cmp.Or(protocol.ShownName(writer), "another process")
+	}
+	return reply
 }
 
 // forgot returns an error if the node may have forgotten locks, and has not begun to grant new

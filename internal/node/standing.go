@@ -83,7 +83,7 @@ func (s *Standing) refuses(r *Request) *Error {
 		return why
 	}
 	// The request may be from before the client knew the list, or that MaxTTL is shorter (R10).
-	tooLong := r.script == &grantScript && !r.held && r.ttl > s.MaxTTL
+	tooLong := r.Op == protocol.Grant && !r.held && r.ttl > s.MaxTTL
 	if r.List != s.List || tooLong {
 		return ErrMoved
 	}

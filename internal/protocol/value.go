@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/binary"
 	"encoding/hex"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -17,7 +18,8 @@ import (
 //
 // An owner of this library is a UUID of version 8 (RFC 9562). Its beginning is the id of its
 // process, and its last 8 digits are when the attempt began, in seconds since 1970 by that
-// process's clock. The time is for people: no decision relies on it.
+// process's clock. The time is for people: no decision relies on it. A reader has a UUID of a
+// variant that no other program makes.
 type Value string
 
 const (
@@ -35,6 +37,11 @@ const (
 	// JobPrefix begins the value of a key whose job has ended. Who has run it follows.
 	JobPrefix = overPrefix + "the job of "
 
+	// AllReaders is the owner of a key that several readers have joined (R11). It has the form of a
+	// reader who begins in the future. So older versions wait for it without polling.
+	AllReaders = "00000000-0000-8000-0000-0000ffffffff"
+
+	variantAt     = len("6d6cc6ac-5e37-8000-")
 	processDigits = len("6d6cc6ac-5e37")
 	maxName       = 140
 )
@@ -48,6 +55,9 @@ func NewOwnerID(process string, now time.Time) string {
 	binary.BigEndian.PutUint32(id[12:], uint32(now.Unix()))
 	return id.String()
 }
+
+// ReaderID turns a new owner id into that of a reader.
+func ReaderID(id string) string { return id[:variantAt] + "0" + id[variantAt+1:] }
 
 // NewSecret returns the secret of a ticket. Unless process is empty, the secret begins with it, so
 // that nodes can tell whose ticket it is. It still has 74 random bits.
@@ -76,6 +86,9 @@ func ShownName(name string) string {
 
 // Reserved reports whether the key was released, and waits for the process that is next.
 func (v Value) Reserved() bool { return strings.HasPrefix(string(v), ReservedPrefix) }
+
+// Reader reports whether the key belongs to one reader, or to [AllReaders].
+func (v Value) Reader() bool { return len(v) == 36 && v[variantAt] == '0' && v.FollowsList() }
 
 // Ticket reports whether the key belongs to a ticket.
 func (v Value) Ticket() bool { return strings.HasPrefix(string(v), TicketPrefix) }
@@ -122,10 +135,55 @@ func (v Value) Age(now time.Time) time.Duration {
 	return max(0, now.Sub(time.Unix(began, 0)))
 }
 
-// Who says who the holder is. name is that of its process, if that is known.
+// Holders returns who has the key, and how many readers these are. said is what name_of in
+// node/lua/queue.lua has returned for this value. The name is that of the holder's process, or like
+// "2 readers: web-1, web-2", and empty if it is not known. Readers that share a lease count as one.
+func (v Value) Holders(said string) (name string, readers int) {
+	const mostNames = 3
+	if !v.Reader() {
+		return ShownName(said), 0
+	}
+	names := []string{said}
+	readers = 1
+	if v == AllReaders {
+		lines := strings.Split(said, "\n")
+		readers, _ = strconv.Atoi(lines[0])
+		if readers < 1 { // nodes do not count them for mode Plain
+			return "", 1
+		}
+		names = lines[1:]
+	}
+	for i := range names {
+		names[i] = ShownName(names[i])
+	}
+	slices.Sort(names)
+	names = slices.DeleteFunc(slices.Compact(names), func(name string) bool { return name == "" })
+	if len(names) > mostNames {
+		names = append(names[:mostNames], "...")
+	}
+	name = strconv.Itoa(readers) + " reader"
+	if readers > 1 {
+		name += "s"
+	}
+	return strings.TrimSuffix(name+": "+strings.Join(names, ", "), ": "), readers
+}
+
+// Lock returns what stands for the lock of which this value is a part. Nodes may have different
+// values for the same readers.
+func (v Value) Lock() Value {
+	if v.Reader() {
+		return AllReaders
+	}
+	return v
+}
+
+// Who says who the holder is. name is a result of Holders.
 func (v Value) Who(name string) string {
 	if v.Ticket() {
 		return strings.TrimSuffix("a ticket of "+name, " of ")
+	}
+	if v.Reader() {
+		return cmp.Or(name, "readers")
 	}
 	return cmp.Or(name, v.OwnerID(), "another program")
 }

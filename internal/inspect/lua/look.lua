@@ -21,14 +21,14 @@ local function look_at(key, field)
     return 0
   end
   local ours, slots = is_ours(holder), 'quorumlock:slot:{' .. key .. '}/'
-  local name = ours and queue().name_of(holder) or ''
+  local name = ours and queue().name_of(holder, key) or ''
   local counter = ours and redis.call('HGET', 'quorumlock:fences', field) or ''
   local limit = redis.call('GET', 'quorumlock:slots:' .. slots) or ''
   local seen = {left, holder, ours and 1 or 0, name, counter, limit, 0}
   for _, waiting in ipairs(anybody_waits and {queue().key_of(key), 'quorumlock:queue:' .. slots} or {}) do
     seen[7] = seen[7] + redis.call('ZCARD', waiting)
     for _, id in ipairs(redis.call('ZRANGE', waiting, 0, 9)) do
-      seen[#seen + 1] = redis.call('GET', 'quorumlock:name:' .. string.sub(id, 1, 13)) or ''
+      seen[#seen + 1] = queue().name_of_process(id)
     end
   end
   return seen

@@ -44,7 +44,7 @@ func small(t *testing.T, faults ...string) Config {
 	t.Helper()
 	cfg := Config{
 		Preset: Preset{Name: "test", About: "A small run.", Faults: faults, Duration: 3 * time.Second,
-			Processes: [][]string{{"short", "long", "free", "keep", "set", "slot", "lead"}, {"short", "long", "free", "set", "slot", "lead", "ticket"}}},
+			Processes: [][]string{{"short", "long", "free", "keep", "set", "slot", "lead"}, {"short", "long", "free", "set", "slot", "lead", "ticket", "any"}}},
 		Nodes: testbed.Spec{Kind: testbed.Embedded, Nodes: 3}, TTL: 500 * ms, Seed: 1,
 		Worker:  func() *exec.Cmd { return exec.Command(os.Args[0], "worker") },
 		Command: "redlock chaos test", Notify: func(Event) {},
@@ -141,7 +141,7 @@ func TestForgottenCaller(t *testing.T) {
 		_, err := nodes.Locker(redlock.Config{}).Lock(t.Context(), key)
 		ctx, end := context.WithCancel(t.Context())
 		time.AfterFunc(20*ms, end)
-		if actions[action](c, ctx); err != nil || !strings.Contains(sent.String(), key) {
+		if actions[action].do(c, ctx); err != nil || !strings.Contains(sent.String(), key) {
 			t.Errorf("%s: got %v, and sent %q", action, err, sent.String())
 		}
 	}

@@ -83,7 +83,7 @@ func (r *run) excuse() {
 	h := r.history
 	first := slices.IndexFunc(h.Faults, func(f history.Fault) bool { return f.Begin > 0 && strings.HasPrefix(f.Name, string(testbed.Nodes)) })
 	for i := range r.workers {
-		if first >= 0 && r.isFirstVersion(i) {
+		if first >= 0 && r.version(i) == firstVersion {
 			f := h.Faults[first]
 			f.Name, f.Process, f.Ending, f.Recovered = "cannot follow", i+1, forever, forever
 			h.Faults = append(h.Faults, f)

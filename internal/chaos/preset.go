@@ -24,7 +24,7 @@ type Preset struct {
 }
 
 // usual is four processes that lock in all ways.
-var usual = slices.Repeat([][]string{{"short", "short", "long", "free", "keep", "set", "slot", "lead", "ticket"}}, 4)
+var usual = slices.Repeat([][]string{{"short", "short", "long", "free", "keep", "set", "slot", "lead", "ticket", "any"}}, 4)
 
 // Presets are all presets. Their times fit the TTL of 2 s.
 var Presets = []Preset{

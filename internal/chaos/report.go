@@ -12,8 +12,6 @@ import (
 	"runtime"
 	"slices"
 	"sort"
-	"strconv"
-	"strings"
 	"sync"
 	"time"
 
@@ -75,14 +73,7 @@ func (r *run) finish(storage *miniredis.Miniredis) {
 	h := r.history
 	h.Faults = r.sortedFaults()
 	r.excuse()
-	for _, key := range storage.Keys() {
-		writes, _ := strconv.Atoi(storage.HGet(key, "writes"))
-		value, _ := strconv.Atoi(storage.HGet(key, "value"))
-		refused, _ := strconv.Atoi(storage.HGet(key, "refused"))
-		if name, known := strings.CutSuffix(key, fenced); known && writes > 0 {
-			h.Counters = append(h.Counters, history.Counter{Key: name, Fenced: true, Writes: writes, Lost: max(0, writes-value), Refused: refused})
-		}
-	}
+	h.Counters = counters(storage)
 }
 
 // report judges the history and writes the files.

@@ -15,7 +15,6 @@ import (
 	"math/rand/v2"
 	"os/exec"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -228,14 +227,6 @@ func (r *run) open(ctx context.Context) (*testbed.Bed, error) {
 	return nodes, err
 }
 
-// task is what all workers have in common.
-func (r *run) task() task {
-	route := r.nodes.Route()
-	route.Addrs = r.addrs
-	return task{Start: r.shared, Route: route, TTL: r.TTL, MaxTTL: r.MaxTTL, Deployment: r.Deployment, Plain: r.Plain,
-		Prefix: r.prefix, Seed: r.Seed}
-}
-
 // firstLock returns when the nodes grant locks. New nodes do at once; others may have been
 // restarted.
 func (r *run) firstLock(ctx context.Context) error {
@@ -262,195 +253,10 @@ func (r *run) firstLock(ctx context.Context) error {
 	return r.nodes.Complete(health)
 }
 
-// startWorkers returns when all workers are ready.
-func (r *run) startWorkers(ctx context.Context, storage string) (err error) {
-	client, tasks := 1, []task{}
-	for i, clients := range r.Preset.Processes {
-		t := r.task()
-		t.Process, t.FirstClient, t.Storage = i+1, client, storage
-		t.Slowed = slices.ContainsFunc(r.Faults, func(f testbed.Fault) bool { return f.Kind == testbed.Slow && f.Target == "client" })
-		t.Clients = slices.DeleteFunc(slices.Clone(clients), func(action string) bool {
-			return r.Plain && slices.Contains(fencedActions, action) || r.isFirstVersion(i) && !slices.Contains(firstActions, action)
-		})
-		client += len(t.Clients)
-		tasks = append(tasks, t)
-	}
-	r.workers, err = testbed.StartWorkers(ctx, tasks, func(i int) *exec.Cmd {
-		if r.isOther(i) {
-			return r.Other()
-		}
-		return r.Worker()
-	}, func(i int, w *testbed.Worker) {
-		r.working.Go(func() { r.listen(w, i+1) })
-	})
-	return err
-}
-
-// isOther reports whether worker i, from 0, is of the other revision.
-func (r *run) isOther(i int) bool { return r.Other != nil && i%2 == 1 }
-
-// isFirstVersion reports whether worker i can do only what those of revision b3b8feb can.
-func (r *run) isFirstVersion(i int) bool { return r.isOther(i) && !r.OtherFollows }
-
-func processName(number int) string { return fmt.Sprintf("process %d", number) }
-
-// listen records what a process sends, until it has ended. If a fault has killed it, its clients
-// held their leases until then.
-func (r *run) listen(w *testbed.Worker, process int) {
-	for m := (message{}); w.Receive(&m) == nil; m = (message{}) {
-		r.take(m)
-	}
-	err := w.Wait()
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if err != nil {
-		r.history.Troubles = append(r.history.Troubles, err.Error())
-		r.keysLeft = true // it cannot have said so
-	}
-	for _, a := range r.holding {
-		if a.Process == process {
-			a.Ended = r.now()
-			r.history.Add(a)
-			delete(r.holding, a.Client)
-		}
-	}
-}
-
-// take records what a worker has sent, or a stall of this process.
-func (r *run) take(m message) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.keysLeft = r.keysLeft || m.Left
-	if m.Stall != nil {
-		r.history.Stalls = append(r.history.Stalls, *m.Stall)
-	}
-	if m.Attempt == nil {
-		return
-	}
-	a := *m.Attempt
-	if a.Error == "" && a.Ended == 0 {
-		before := r.holding[a.Client]
-		if r.holding[a.Client] = a; before.Owner == a.Owner { // it was extended
-			return
-		}
-	} else {
-		delete(r.holding, a.Client)
-		r.recent = append(r.recent, a)
-		r.history.Add(a)
-	}
-	r.Notify(Event{At: r.now(), Attempt: &a})
-}
-
-// Find returns the operator, or a process of clients: one that holds a shared key for long, if it
-// has to hold a lock. Workers of the first version cannot be slow.
-func (r *run) Find(fault testbed.Fault) *testbed.Worker {
-	if fault.Target == "operator" {
-		return r.operator.Load()
-	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, i := range rand.Perm(len(r.workers)) {
-		fits := fault.Target != "holder"
-		for _, a := range r.holding {
-			fits = fits || a.Process == i+1 && (strings.HasPrefix(a.Keys[0], "long") || a.Keys[0] == "leader")
-		}
-		if w := r.workers[i]; fits && !r.hitWorkers[w.Name] && (fault.Kind != testbed.Slow || !r.isFirstVersion(i)) {
-			r.hitWorkers[w.Name] = true
-			return w
-		}
-	}
-	return nil
-}
-
-// inject records what has become of an injection, and tells of it.
-func (r *run) inject(i testbed.Injection) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if i.Started.IsZero() {
-		r.Notify(Event{At: r.now(), Text: i.Error}) // such as that no client held a lock
-		return
-	}
-	over := !i.Over.IsZero()
-	if i.Until < r.Duration {
-		if i.Active.IsZero() {
-			r.endingFaults++
-		} else if over {
-			r.endingFaults--
-			r.end = max(r.end, i.Over.Sub(r.start)+r.Duration-i.Until)
-		}
-	}
-	f := r.fault(i)
-	r.faults[fmt.Sprint(i.Fault, i.From, i.Nodes, i.Client)] = f
-	changes := i.Fault.Kind == testbed.Nodes
-	text := faultText(&f)
-	switch {
-	case over && i.Error != "":
-		text = i.Error
-		r.history.Troubles = append(r.history.Troubles, text)
-	case over:
-		delay, _ := time.ParseDuration(i.Fault.Value)
-		if i.Client != "" && delay >= redlock.DefaultNodeTimeout { // no node answered it in time
-			stall := history.Span{From: f.Begin, Until: f.Recovered + grace}
-			r.history.Stalls = append(r.history.Stalls, history.Stall{Process: f.Process, Span: stall})
-		}
-		if i.Client != "" && i.Fault.Kind == testbed.Kill {
-			r.keysLeft = true // the process stays dead, and its keys expire
-		} else {
-			delete(r.hitWorkers, i.Client)
-		}
-		if i.Until == i.From && !changes {
-			return // it was over at once
-		}
-		text = "over: " + text
-	case !i.Stopping.IsZero() || i.Error != "" || i.Active.IsZero() != changes:
-		return // a change of the nodes is told when it begins, all else when it is in effect
-	}
-	r.Notify(Event{At: r.now(), Text: text, Fault: &f, Over: over})
-}
-
-// fault returns what an injection has done so far.
-func (r *run) fault(i testbed.Injection) history.Fault {
-	at := func(t time.Time) time.Duration {
-		if t.IsZero() {
-			return forever
-		}
-		return t.Sub(r.start)
-	}
-	f := history.Fault{Name: faultName(i.Fault), Begin: at(i.Started), Active: at(i.Active), Ending: at(i.Stopping), Recovered: at(i.Over)}
-	effect := effects[i.Fault.Kind]
-	switch {
-	case i.Fault.Kind == testbed.Nodes: // it takes a while, and is never undone
-		f.Active = f.Begin
-		return f
-	case i.Client != "":
-		// Process 0 is the operator.
-		f.Process = 1 + slices.IndexFunc(r.workers, func(w *testbed.Worker) bool { return w.Name == i.Client })
-		return f
-	}
-	for _, n := range i.Nodes {
-		f.Nodes = append(f.Nodes, n+1)
-	}
-	// Whether a majority of the list is down is known only if the list always has all nodes.
-	f.Down = effect.away && i.Error == "" && r.history.Nodes == len(r.nodes.Nodes())
-	if i.Error != "" { // the nodes may be away or not
-		f.Name, f.Ending, f.Recovered = "failed "+f.Name, forever, forever
-	} else if f.Recovered != forever {
-		if f.Recovered += grace; effect.waits && !r.Plain {
-			f.Recovered += r.wait()
-		}
-	}
-	return f
-}
-
 func (r *run) say(format string, args ...any) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.Notify(Event{At: r.now(), Text: fmt.Sprintf(format, args...)})
-}
-
-// sortedFaults returns the faults by their beginnings. Callers hold mu, unless the run is over.
-func (r *run) sortedFaults() []history.Fault {
-	return slices.SortedFunc(maps.Values(r.faults), func(a, b history.Fault) int { return cmp.Compare(a.Begin, b.Begin) })
 }
 
 // sample tells what went on since the last sample, and returns whether the run is over.

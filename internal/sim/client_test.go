@@ -9,12 +9,12 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
-	"github.com/quorumlock/quorumlock/internal/history"
+	"github.com/quorumlock/quorumlock/internal/workload"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// client is a goroutine of a process that locks, holds and unlocks. It records what it sees, and
-// checks at once what can be seen only then.
+// client is a goroutine of a process that does what package workload has. It checks at once what
+// can be seen only then.
 type client struct {
 	*world
 	id      int
@@ -32,105 +32,72 @@ func (c *client) work(ctx context.Context) {
 		if !pause(ctx, exponential(c.r, mean)) {
 			return
 		}
-		limited, cancel := c.patience(ctx, time.Second)
+		limited, cancel := workload.Patience(ctx, c.r, time.Second)
 		c.lock(limited, c.process.Load())
 		cancel()
 	}
 }
 
-// patience returns a context that ends after a while, by a deadline or by a cancel.
-func (c *client) patience(ctx context.Context, mean time.Duration) (context.Context, context.CancelFunc) {
-	after := exponential(c.r, mean)
-	if c.r.IntN(2) == 0 {
-		return context.WithTimeout(ctx, after)
+// caller returns a client of the process that records in the world's history, and checks nothing.
+func (p *process) caller(id int, r *rand.Rand) *workload.Client {
+	return &workload.Client{
+		Number: id, Process: p.id, Locker: p.locker, Semaphore: p.semaphore,
+		Random: r, Now: p.now, Record: p.history.Add,
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	timer := time.AfterFunc(after, cancel)
-	return ctx, func() { timer.Stop(); cancel() }
 }
 
 // lock makes one call of those that lock.
 func (c *client) lock(ctx context.Context, p *process) {
-	l, ttl, key := p.locker, p.cfg.TTL, keys[max(0, c.r.IntN(4)-1)]
-	if c.r.IntN(8) == 0 {
-		ttl = (ttl/2 + time.Duration(c.r.Int64N(int64(ttl/2)))).Truncate(time.Millisecond)
-		l = l.WithTTL(ttl)
-	}
-	a := history.Attempt{Client: c.id, Process: p.id, Keys: []string{key}, Wait: true, Called: c.now()}
-	var lease *redlock.Lease
-	var err error
-	kind := c.r.IntN(16)
-	if c.plain {
-		kind %= 8
-	}
+	way := workload.Draw(c.r, c.plain)
 	if c.elects {
-		kind = 8
+		way = workload.Elect
 	}
-	switch kind {
-	case 0, 1:
-		a.Wait = false
-		lease, err = l.TryLock(ctx, key)
-	case 2, 3:
-		err = l.Do(ctx, key, func(ctx context.Context, lease *redlock.Lease) error {
-			c.hold(p, &a, lease, ttl)
-			if lease.Err() != nil && pause(ctx, 1) {
-				c.broken("the context of Do goes on after its lease: %v", lease.Err())
-			}
-			return nil
-		})
-	case 8:
-		c.lead(ctx, l, a)
+	caller, ttl := p.caller(c.id, c.r), p.cfg.TTL
+	if c.r.IntN(8) == 0 && way.Locks != workload.Slot {
+		ttl = (ttl/2 + upTo(c.r, ttl/2)).Truncate(time.Millisecond)
+		caller.Locker = p.locker.WithTTL(ttl)
+	}
+	if !c.plain && !c.elects && c.r.IntN(16) == 0 {
+		c.once(ctx, p, caller.Locker)
 		return
-	case 9:
-		c.once(ctx, p, l)
-		return
-	case 10:
-		a.Keys = c.set()
-		lease, err = l.LockAll(ctx, a.Keys...)
-	case 11:
-		a.Keys, a.Wait = c.set(), false
-		lease, err = l.TryLockAll(ctx, a.Keys...)
-	case 12:
-		a.Keys, a.Limit, ttl = []string{"slots"}, slots, p.cfg.TTL
-		lease, err = p.semaphore.Acquire(ctx)
-	case 13:
-		a.Keys, a.Limit, ttl, a.Wait = []string{"slots"}, slots, p.cfg.TTL, false
-		lease, err = p.semaphore.TryAcquire(ctx)
-	default:
-		lease, err = l.Lock(ctx, key)
 	}
-	// Connections that open late have a time of their own, and the nodes are asked again when votes
-	// are split.
-	if took := c.now() - a.Called; !a.Wait && a.Limit == 0 && took > 10*p.cfg.NodeTimeout {
-		c.broken("a call that does not wait took %v with a NodeTimeout of %v", took, p.cfg.NodeTimeout)
+	called := c.now()
+	returned := func() {
+		// Connections that open late have a time of their own, and the nodes are asked again when
+		// votes are split.
+		if took := c.now() - called; !way.Waits && way.Locks != workload.Slot && took > 10*p.cfg.NodeTimeout {
+			c.broken("a call that does not wait took %v with a NodeTimeout of %v", took, p.cfg.NodeTimeout)
+		}
 	}
-	switch {
-	case lease != nil:
-		c.hold(p, &a, lease, ttl)
+	call := workload.Call{Way: way, Keys: shared.Draw(c.r, way)}
+	call.Use = func(h *workload.Holding) {
+		returned()
+		if way == workload.Elect {
+			c.count(&c.tally.terms)
+		}
+		c.hold(p, caller, h, ttl)
+		if way.Runs() && h.Lease.Err() != nil && pause(h.Given, 1) {
+			c.broken("the context of a function goes on after its lease: %v", h.Lease.Err())
+		}
+	}
+	call.Release = func(h *workload.Holding) {
 		switch end := c.r.IntN(8); {
 		case c.plain || end > 1:
-			c.unlock(p, lease)
+			h.Unlock()
 		case end == 0:
-			p.hasTickets.Store(true)
-			c.passOn(&a, lease)
+			c.passOn(p, call, h.Lease)
 		default:
-			c.keepTicket(p, &a, lease)
+			c.keepTicket(p, call, h.Lease)
 		}
-	case a.Owner == "": // Do did not call its function either
-		a.Return(c.now(), nil, err)
-		c.refused(ctx, &a, err)
 	}
-	c.history.Add(a)
-}
-
-// set returns two of the keys.
-func (c *client) set() []string {
-	i := c.r.IntN(len(keys))
-	return []string{keys[i], keys[(i+1)%len(keys)]}
+	if err := caller.Lock(ctx, call); err != nil {
+		returned()
+		c.refused(ctx, way, err)
+	}
 }
 
 // refused checks the error of a call that returned no lease.
-func (c *client) refused(ctx context.Context, a *history.Attempt, err error) {
+func (c *client) refused(ctx context.Context, way *workload.Way, err error) {
 	c.count(&c.tally.refusals)
 	kinds := 0
 	for _, target := range []error{redlock.ErrHeld, redlock.ErrNoQuorum, redlock.ErrExpired, redlock.ErrClosed} {
@@ -144,41 +111,39 @@ func (c *client) refused(ctx context.Context, a *history.Attempt, err error) {
 		c.broken("an error matches one sentinel: %v matches %d", err, kinds)
 	case over && ctx.Err() == nil:
 		c.broken("the context goes on, and the error says %v", err)
-	case a.Wait && ctx.Err() == nil && !errors.Is(err, redlock.ErrClosed) && !c.anew.Load():
+	case way.Waits && ctx.Err() == nil && !errors.Is(err, redlock.ErrClosed) && !c.anew.Load():
 		c.broken("a call gave up waiting before its context ended: %v", err)
 	}
 }
 
-// hold keeps a new lease for a while, sometimes until it is lost.
-func (c *client) hold(p *process, a *history.Attempt, lease *redlock.Lease, ttl time.Duration) {
-	a.Return(c.now(), lease, nil)
+// hold keeps a new lease of caller for a while, sometimes until it is lost. From now on, all that
+// the caller does with the lease is checked.
+func (c *client) hold(p *process, caller *workload.Client, h *workload.Holding, ttl time.Duration) {
+	lease := h.Lease
 	c.count(&c.tally.locks)
 	if most := ttl - clock.Drift(ttl); lease.Left() > most {
 		c.broken("a lease may be used for its window: %v left, want at most %v", lease.Left(), most)
 	}
 	ctx := lease.Context(context.Background())
+	caller.Checks = workload.Checks{
+		Looked: func(h *workload.Holding) {
+			c.majority(lease)
+			if lease.Left() <= 0 && pause(ctx, 1) { // the timer of the context is due at this moment
+				c.broken("a holder is told in time: nothing is left of its lease, and its context goes on")
+			}
+		},
+		Extended: p.extended,
+		Unlocked: p.unlocked,
+	}
 	lasts := exponential(c.r, 100*time.Millisecond)
 	if c.r.IntN(10) == 0 {
 		lasts = exponential(c.r, ttl) // through a fault
 	}
-	for end := time.Now().Add(lasts); time.Now().Before(end) && lease.Err() == nil; {
-		c.majority(lease)
-		a.Trust(c.now(), lease)
-		select {
-		case <-time.After(min(time.Until(end), lease.Left(), 1+time.Duration(c.r.Int64N(int64(ttl/4))))):
-		case <-lease.Done():
-		}
-		if lease.Left() <= 0 && pause(ctx, 1) { // the timer of the context is due at this moment
-			c.broken("a holder is told in time: nothing is left of its lease, and its context goes on")
-		}
-		if c.r.IntN(6) == 0 {
-			c.extend(p, lease)
-		}
-	}
+	h.Hold(context.Background(), lasts)
 	if err := lease.Err(); err != nil && !errors.Is(err, redlock.ErrLost) && !p.closed.Load() {
 		c.broken("a lease ended by itself: %v", err)
 	}
-	if a.End(c.now(), lease); a.Lost {
+	if h.Attempt.Lost {
 		c.count(&c.tally.lost)
 	}
 }
@@ -199,62 +164,29 @@ func (c *client) majority(lease *redlock.Lease) {
 	}
 }
 
-func (c *client) extend(p *process, lease *redlock.Lease) {
-	ctx, cancel := c.patience(context.Background(), timeout)
-	defer cancel()
-	err := lease.Extend(ctx)
+// extended checks what Extend has returned.
+func (p *process) extended(h *workload.Holding, err error) {
 	switch {
 	case err == nil, errors.Is(err, redlock.ErrNoQuorum):
 	case errors.Is(err, redlock.ErrLost), errors.Is(err, redlock.ErrUnlocked) && p.closed.Load():
-		if lease.Err() == nil {
-			c.broken("a lease is held after Extend says %v", err)
+		if h.Lease.Err() == nil {
+			p.broken("a lease is held after Extend says %v", err)
 		}
 	default:
-		c.broken("Extend: %v", err)
+		p.broken("Extend: %v", err)
 	}
 }
 
-// unlock releases the lease, sometimes with a context that has ended.
-func (c *client) unlock(p *process, lease *redlock.Lease) {
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	if c.r.IntN(2) == 0 {
-		cancel()
-	}
-	began := time.Now()
-	err := lease.Unlock(ctx)
-	if took := time.Since(began); took > p.cfg.NodeTimeout {
-		c.broken("Unlock took %v with a NodeTimeout of %v", took, p.cfg.NodeTimeout)
+// unlocked checks what Unlock has returned, and when.
+func (p *process) unlocked(h *workload.Holding, took time.Duration, err error) {
+	if took > p.cfg.NodeTimeout {
+		p.broken("Unlock took %v with a NodeTimeout of %v", took, p.cfg.NodeTimeout)
 	}
 	if err != nil && !errors.Is(err, redlock.ErrLost) && !errors.Is(err, redlock.ErrNoQuorum) && !p.closed.Load() {
-		c.broken("Unlock: %v", err)
+		p.broken("Unlock: %v", err)
 	}
-	if lease.Err() == nil {
-		c.broken("a lease is held after Unlock")
-	}
-}
-
-// lead campaigns, and leads for a while.
-func (c *client) lead(ctx context.Context, l *redlock.Locker, a history.Attempt) {
-	terms, mean := 0, 200*time.Millisecond
-	if c.r.IntN(10) == 0 {
-		mean = c.maxTTL // through a fault
-	}
-	err := l.Elect(ctx, a.Keys[0], func(ctx context.Context, term uint64) error {
-		terms++
-		c.count(&c.tally.terms)
-		led := a
-		led.Returned, led.Fence = c.now(), term
-		pause(ctx, exponential(c.r, mean))
-		led.Ended, led.Trusted = c.now(), c.now()
-		c.history.Add(led)
-		a.Called = c.now()
-		return nil
-	})
-	if terms == 0 {
-		a.Return(c.now(), nil, err)
-		c.refused(ctx, &a, err)
-		c.history.Add(a)
+	if h.Lease.Err() == nil {
+		p.broken("a lease is held after Unlock")
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/workload"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -169,29 +170,25 @@ func (s *site) contend(ctx context.Context, id int, current *atomic.Pointer[proc
 	r := s.random(uint64(id))
 	for pause(ctx, 10*time.Millisecond) {
 		p := current.Load()
-		a := history.Attempt{Client: id, Process: p.id, Keys: []string{"steady"}, Wait: true, Called: s.now()}
 		undisturbed := s.undisturbed(p)
+		call := workload.Call{Way: workload.Lock, Keys: []string{"steady"}, Release: unlockAndWait}
+		call.Use = func(h *workload.Holding) {
+			s.count(&s.tally.locks)
+			h.Keep(ctx, time.Duration(2+r.IntN(8))*h.Lease.TTL()/4)
+			a := h.Attempt
+			expired := p.cfg.NoRenew && a.Ended >= a.Trusted
+			if a.Lost && !expired && undisturbed() {
+				s.broken("holders keep their leases on healthy nodes: %v, since %v: %v", p, a.Returned, h.Lease.Err())
+			}
+		}
 		waiting, cancel := context.WithCancel(ctx)
 		stop := context.AfterFunc(p.replaced, cancel)
-		lease, err := p.locker.Lock(waiting, "steady")
+		err := p.caller(id, r).Lock(waiting, call)
 		stop()
 		cancel()
-		if !a.Return(s.now(), lease, err) {
+		if err != nil {
 			pause(ctx, time.Second)
-			continue
 		}
-		s.count(&s.tally.locks)
-		held := lease.Context(ctx)
-		for turns := 2 + r.IntN(8); turns > 0 && pause(held, lease.TTL()/4); turns-- {
-			a.Trust(s.now(), lease)
-		}
-		a.End(s.now(), lease)
-		expired := p.cfg.NoRenew && a.Ended >= a.Trusted
-		if a.Lost && !expired && undisturbed() {
-			s.broken("holders keep their leases on healthy nodes: %v, since %v: %v", p, a.Returned, lease.Err())
-		}
-		_ = lease.Unlock(context.Background())
-		s.history.Add(a)
 	}
 }
 

@@ -3,15 +3,17 @@ package sim
 import (
 	"context"
 	"errors"
+	"sync"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/history"
+	"github.com/quorumlock/quorumlock/internal/workload"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
 // passOn detaches the lease, and lets two processes resume it at the same time: at most one may get
 // it.
-func (c *client) passOn(before *history.Attempt, lease *redlock.Lease) {
+func (c *client) passOn(p *process, before workload.Call, lease *redlock.Lease) {
+	p.hasTickets.Store(true)
 	ticket, err := lease.Detach(context.Background())
 	if lease.Err() == nil {
 		c.broken("a lease is held after Detach")
@@ -20,26 +22,27 @@ func (c *client) passOn(before *history.Attempt, lease *redlock.Lease) {
 		return
 	}
 	pause(context.Background(), exponential(c.r, 100*time.Millisecond))
-	done := make(chan struct{})
-	resume := func(p *process, hold func(a *history.Attempt, lease *redlock.Lease)) {
-		a := history.Attempt{Client: c.id, Process: p.id, Keys: before.Keys, Limit: before.Limit, Called: c.now()}
-		p.hasTickets.Store(true)
-		lease, err := p.locker.Resume(context.Background(), ticket)
-		if a.Return(c.now(), lease, err) {
-			hold(&a, lease)
-			a.End(c.now(), lease)
-			_ = lease.Unlock(context.Background())
-		}
-		c.history.Add(a)
+	rival := c.processes[c.r.IntN(len(c.processes))].Load()
+	rival.hasTickets.Store(true)
+	other := rival.caller(c.id, c.r).Fork()
+	var both sync.WaitGroup
+	defer both.Wait()
+	both.Go(func() { _ = other.Lock(context.Background(), resumption(before, ticket)) })
+
+	p = c.process.Load()
+	p.hasTickets.Store(true)
+	caller, call := p.caller(c.id, c.r), resumption(before, ticket)
+	call.Use = func(h *workload.Holding) { c.hold(p, caller, h, p.cfg.TTL) }
+	_ = caller.Lock(context.Background(), call)
+}
+
+// resumption returns the call that resumes the ticket of another call, and holds it for a moment.
+func resumption(before workload.Call, ticket string) workload.Call {
+	return workload.Call{
+		Way:  workload.Resume(ticket, before.Way.Locks),
+		Keys: before.Keys,
+		Use:  func(h *workload.Holding) { h.Keep(context.Background(), time.Millisecond) },
 	}
-	second := c.processes[c.r.IntN(len(c.processes))].Load()
-	go func() {
-		defer close(done)
-		resume(second, func(*history.Attempt, *redlock.Lease) { time.Sleep(time.Millisecond) })
-	}()
-	p := c.process.Load()
-	resume(p, func(a *history.Attempt, lease *redlock.Lease) { c.hold(p, a, lease, p.cfg.TTL) })
-	<-done
 }
 
 // errNotSaved is the error of a holder that cannot write its new ticket down.
@@ -50,7 +53,7 @@ func failToSave(redlock.Ticket) error { return errNotSaved }
 // keepTicket detaches the lease, and does with the ticket what its holder can: it resumes and
 // returns it, extends it, and finally unlocks it. Calls fail by faults, and by contexts that end at
 // once. No failure costs the lock, and no ticket works after the next one.
-func (c *client) keepTicket(p *process, before *history.Attempt, lease *redlock.Lease) {
+func (c *client) keepTicket(p *process, before workload.Call, lease *redlock.Lease) {
 	p.hasTickets.Store(true)
 	until := time.Now().Add(p.cfg.TTL)
 	ticket, err := lease.DetachFor(context.Background(), p.cfg.TTL)
@@ -60,7 +63,7 @@ func (c *client) keepTicket(p *process, before *history.Attempt, lease *redlock.
 	var spent []string
 	failed := false
 	for range 4 {
-		ctx, cancel := c.patience(context.Background(), pick(c.r, 2*time.Millisecond, time.Second))
+		ctx, cancel := workload.Patience(context.Background(), c.r, pick(c.r, 2*time.Millisecond, time.Second))
 		if c.r.IntN(2) == 0 {
 			err = c.borrow(ctx, p, before, ticket)
 		} else {
@@ -97,14 +100,10 @@ func (c *client) keepTicket(p *process, before *history.Attempt, lease *redlock.
 }
 
 // borrow resumes a ticket, and gives the lease back to it. It returns the error of Resume.
-func (c *client) borrow(ctx context.Context, p *process, before *history.Attempt, ticket string) error {
-	a := history.Attempt{Client: c.id, Process: p.id, Keys: before.Keys, Limit: before.Limit, Called: c.now()}
-	lease, err := p.locker.Resume(ctx, ticket)
-	if a.Return(c.now(), lease, err) {
-		time.Sleep(time.Millisecond)
-		a.End(c.now(), lease)
-		_ = lease.Return(context.Background()) // what a node has missed comes before the next call
+func (c *client) borrow(ctx context.Context, p *process, before workload.Call, ticket string) error {
+	call := resumption(before, ticket)
+	call.Release = func(h *workload.Holding) {
+		_ = h.Lease.Return(context.Background()) // what a node has missed comes before the next call
 	}
-	c.history.Add(a)
-	return err
+	return p.caller(c.id, c.r).Lock(ctx, call)
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/history"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/protocol"
+	"github.com/quorumlock/quorumlock/internal/workload"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -27,12 +28,13 @@ const (
 	drift = 0.2
 	// settled is how long healthy nodes need to get every pending release.
 	settled = 3 * time.Second
-	// slots is the limit of the semaphore.
-	slots = 2
 )
 
 // keys are what clients lock. The first two share a fence counter.
 var keys = []string{"byt", "daa", "other"}
+
+// shared says how often clients want which of the keys.
+var shared = workload.Keys{Single: append([]string{keys[0]}, keys...), Sets: keys, Semaphore: "slots"}
 
 // world is the nodes, processes and clients of one seed.
 type world struct {
@@ -168,7 +170,7 @@ func (w *world) openAt(addrs []*memory.Node, id int, cfg redlock.Config, r *rand
 		p.links = append(p.links, link)
 	}
 	p.locker = p.dial()
-	p.semaphore = p.locker.Semaphore("slots", slots)
+	p.semaphore = p.locker.Semaphore(shared.Semaphore, workload.Slots)
 	return p
 }
 

@@ -1,0 +1,123 @@
+package chaos
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/history"
+	"github.com/quorumlock/quorumlock/internal/testbed"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file is how a run chooses the process that a fault hits, and records its faults.
+
+// Find returns the operator, or a process of clients: one that holds a shared key for long, if it
+// has to hold a lock. Workers of the first version cannot be slow.
+func (r *run) Find(fault testbed.Fault) *testbed.Worker {
+	if fault.Target == "operator" {
+		return r.operator.Load()
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, i := range rand.Perm(len(r.workers)) {
+		fits := fault.Target != "holder"
+		for _, a := range r.holding {
+			fits = fits || a.Process == i+1 && (strings.HasPrefix(a.Keys[0], "long") || a.Keys[0] == "leader")
+		}
+		if w := r.workers[i]; fits && !r.hitWorkers[w.Name] && (fault.Kind != testbed.Slow || r.version(i) > firstVersion) {
+			r.hitWorkers[w.Name] = true
+			return w
+		}
+	}
+	return nil
+}
+
+// inject records what has become of an injection, and tells of it.
+func (r *run) inject(i testbed.Injection) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if i.Started.IsZero() {
+		r.Notify(Event{At: r.now(), Text: i.Error}) // such as that no client held a lock
+		return
+	}
+	over := !i.Over.IsZero()
+	if i.Until < r.Duration {
+		if i.Active.IsZero() {
+			r.endingFaults++
+		} else if over {
+			r.endingFaults--
+			r.end = max(r.end, i.Over.Sub(r.start)+r.Duration-i.Until)
+		}
+	}
+	f := r.fault(i)
+	r.faults[fmt.Sprint(i.Fault, i.From, i.Nodes, i.Client)] = f
+	changes := i.Fault.Kind == testbed.Nodes
+	text := faultText(&f)
+	switch {
+	case over && i.Error != "":
+		text = i.Error
+		r.history.Troubles = append(r.history.Troubles, text)
+	case over:
+		delay, _ := time.ParseDuration(i.Fault.Value)
+		if i.Client != "" && delay >= redlock.DefaultNodeTimeout { // no node answered it in time
+			stall := history.Span{From: f.Begin, Until: f.Recovered + grace}
+			r.history.Stalls = append(r.history.Stalls, history.Stall{Process: f.Process, Span: stall})
+		}
+		if i.Client != "" && i.Fault.Kind == testbed.Kill {
+			r.keysLeft = true // the process stays dead, and its keys expire
+		} else {
+			delete(r.hitWorkers, i.Client)
+		}
+		if i.Until == i.From && !changes {
+			return // it was over at once
+		}
+		text = "over: " + text
+	case !i.Stopping.IsZero() || i.Error != "" || i.Active.IsZero() != changes:
+		return // a change of the nodes is told when it begins, all else when it is in effect
+	}
+	r.Notify(Event{At: r.now(), Text: text, Fault: &f, Over: over})
+}
+
+// fault returns what an injection has done so far.
+func (r *run) fault(i testbed.Injection) history.Fault {
+	at := func(t time.Time) time.Duration {
+		if t.IsZero() {
+			return forever
+		}
+		return t.Sub(r.start)
+	}
+	f := history.Fault{Name: faultName(i.Fault), Begin: at(i.Started), Active: at(i.Active), Ending: at(i.Stopping), Recovered: at(i.Over)}
+	effect := effects[i.Fault.Kind]
+	switch {
+	case i.Fault.Kind == testbed.Nodes: // it takes a while, and is never undone
+		f.Active = f.Begin
+		return f
+	case i.Client != "":
+		// Process 0 is the operator.
+		f.Process = 1 + slices.IndexFunc(r.workers, func(w *testbed.Worker) bool { return w.Name == i.Client })
+		return f
+	}
+	for _, n := range i.Nodes {
+		f.Nodes = append(f.Nodes, n+1)
+	}
+	// Whether a majority of the list is down is known only if the list always has all nodes.
+	f.Down = effect.away && i.Error == "" && r.history.Nodes == len(r.nodes.Nodes())
+	if i.Error != "" { // the nodes may be away or not
+		f.Name, f.Ending, f.Recovered = "failed "+f.Name, forever, forever
+	} else if f.Recovered != forever {
+		if f.Recovered += grace; effect.waits && !r.Plain {
+			f.Recovered += r.wait()
+		}
+	}
+	return f
+}
+
+// sortedFaults returns the faults by their beginnings. Callers hold mu, unless the run is over.
+func (r *run) sortedFaults() []history.Fault {
+	return slices.SortedFunc(maps.Values(r.faults), func(a, b history.Fault) int { return cmp.Compare(a.Begin, b.Begin) })
+}

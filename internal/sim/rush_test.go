@@ -1,0 +1,151 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/workload"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+const (
+	// prompt is how long a key may be free while somebody waits for it: as long as it is reserved for
+	// the process far away, whose round trips take 375 ms. A lost notification takes two seconds.
+	prompt = 3*375*time.Millisecond + 50*time.Millisecond
+	// patient is how long a process may wait for its turn.
+	patient = 5 * time.Second
+)
+
+// rush lets all processes want one key again and again, on healthy nodes, beside one that is 250 ms
+// away. That one may want many other keys as well. The machine on which all of them run may have
+// been paused before.
+func (w *world) rush(r *rand.Rand) {
+	if w.plain { // callers poll
+		return
+	}
+	away := w.open(len(w.processes)+1, redlock.Config{TTL: w.maxTTL, MaxTTL: w.maxTTL, NodeTimeout: time.Second}, r)
+	for _, link := range away.links {
+		link.Slow(125*time.Millisecond, 250*time.Millisecond)
+	}
+	defer away.close()
+	processes := []*process{away}
+	for _, p := range w.processes {
+		processes = append(processes, p.Load())
+	}
+	if r.IntN(2) == 0 {
+		w.pauseMachine(processes, time.Second+time.Duration(r.Int64N(int64(w.maxTTL))))
+	} else { // the nodes' clocks run at different rates
+		var clocks sync.WaitGroup
+		defer clocks.Wait()
+		slewed, end := context.WithCancel(context.Background())
+		defer end()
+		for _, n := range w.nodes {
+			clocks.Go(func() { w.slew(slewed, n) })
+		}
+	}
+	ctx, stop := context.WithTimeout(context.Background(), time.Minute)
+	defer stop()
+	var all sync.WaitGroup
+	var mu sync.Mutex
+	free := time.Now() // guarded by mu; since when the key is
+	turn := workload.Call{Way: workload.Lock, Keys: []string{"rush"}, Release: unlockAndWait}
+	turn.Use = func(h *workload.Holding) {
+		mu.Lock()
+		took := h.Attempt.Returned - h.Attempt.Called
+		waited := min(time.Since(free), took)
+		mu.Unlock()
+		if waited > prompt || took > patient {
+			w.broken("process %d got a key after %v, which was free for %v; want %v and %v at most",
+				h.Attempt.Process, took, waited, patient, prompt)
+		}
+		h.Keep(context.Background(), 50*time.Millisecond)
+		mu.Lock()
+		free = time.Now()
+		mu.Unlock()
+	}
+	for _, p := range processes {
+		all.Go(func() {
+			caller := p.caller(0, nil)
+			for n := 0; ctx.Err() == nil; n++ {
+				if p == away && n == 4 {
+					stop()
+					return
+				}
+				err := caller.Lock(ctx, turn)
+				if err != nil && (p == away || ctx.Err() == nil) {
+					w.broken("process %d waited for its turn %d on healthy nodes: %v", p.id, n, err)
+					return
+				}
+			}
+		})
+	}
+	if r.IntN(4) == 0 {
+		for i := range 400 {
+			all.Go(func() {
+				began := time.Now()
+				lease, err := away.locker.Lock(context.Background(), fmt.Sprint("rush/", i))
+				// From far away, a round takes two round trips: its votes have to be confirmed (R2).
+				if took := time.Since(began); err != nil || took > 6*time.Second {
+					w.broken("one of many callers got %v after %v", err, took)
+				}
+				_ = lease.Unlock(context.Background())
+			})
+		}
+	}
+	all.Wait()
+	time.Sleep(settled)
+}
+
+// unlockAndWait releases a lease, and waits until the nodes have answered.
+func unlockAndWait(h *workload.Holding) { _ = h.Lease.Unlock(context.Background()) }
+
+// pauseMachine pauses the machine of these processes while each holds a lock: its clocks lose time.
+// The next answers of the nodes tell a process that. From then on, it trusts its lease for no
+// longer than a majority keeps the key.
+func (w *world) pauseMachine(processes []*process, lost time.Duration) {
+	try := func(p *process, key string) *redlock.Lease {
+		began := time.Now()
+		lock := p.locker.TryLock
+		if p.cfg.NodeTimeout > timeout { // it is far away, and needs longer to recognise the pause
+			lock = p.locker.Lock
+		}
+		lease, err := lock(context.Background(), fmt.Sprint(key, p.id))
+		if took := time.Since(began); err != nil || took > patient {
+			w.broken("process %d, whose machine may have been paused for %v, got %v after %v", p.id, lost, err, took)
+		}
+		return lease
+	}
+	for _, n := range w.nodes {
+		n.SetRate(1)
+	}
+	held := make([]*redlock.Lease, len(processes))
+	for i, p := range processes { // each must know the nodes' clocks to tell the pause from drift
+		held[i] = try(p, "held/")
+	}
+	time.Sleep(10 * time.Millisecond) // until all nodes have answered
+	w.ahead += lost
+	w.mu.Lock()
+	if w.job != nil { // its key has lost that much time as well
+		w.job.until -= lost
+	}
+	w.mu.Unlock()
+	for _, n := range w.nodes {
+		n.SetAhead(time.Until(n.Now()) + lost)
+	}
+	for i, p := range processes {
+		_ = try(p, "free/").Unlock(context.Background())
+		var kept []time.Duration
+		for _, n := range w.given {
+			kept = append(kept, n.TTL(held[i].Key()))
+		}
+		slices.Sort(kept)
+		if most := kept[(len(kept)-1)/2]; held[i].Left() > most {
+			w.broken("process %d trusts its lease for %v after a pause of %v, and a majority keeps the key for %v", p.id, held[i].Left(), lost, most)
+		}
+		_ = held[i].Unlock(context.Background())
+	}
+}

@@ -1,0 +1,178 @@
+package workload
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// Way is a way to lock: one method of the library, and what the judge must know of it.
+type Way struct {
+	Locks  Resource
+	Waits  bool // while another client holds the key
+	Fenced bool // mode Plain does not have it
+	weight int  // how often [Draw] chooses it
+
+	// A way has one of these. acquire returns a lease, and run has one while it calls use.
+	acquire func(ctx context.Context, t target) (*redlock.Lease, error)
+	run     func(ctx context.Context, t target, use func(context.Context, *redlock.Lease)) error
+	again   bool // run locks again after it has lost a lease
+}
+
+// Runs reports whether the way has its lease while a function runs, and releases it itself.
+func (w *Way) Runs() bool { return w.run != nil }
+
+// Resource is what a way locks.
+type Resource int
+
+const (
+	OneKey Resource = iota
+	TwoKeys
+	Slot
+)
+
+// Slots is the limit of the semaphore.
+const Slots = 2
+
+// target is what one call locks.
+type target struct {
+	locker    *redlock.Locker
+	semaphore *redlock.Semaphore
+	keys      []string // as the nodes have them
+}
+
+// Ways are those from which the simulator and chaos runs draw. A new way to lock needs only a
+// place here.
+var Ways = []*Way{Lock, TryLock, Do, Elect, LockAll, TryLockAll, Acquire, TryAcquire}
+
+// Each of these ways calls the method of its name.
+var (
+	Lock = &Way{
+		Waits: true, weight: 6,
+		acquire: func(ctx context.Context, t target) (*redlock.Lease, error) {
+			return t.locker.Lock(ctx, t.keys[0])
+		},
+	}
+	TryLock = &Way{
+		weight: 2,
+		acquire: func(ctx context.Context, t target) (*redlock.Lease, error) {
+			return t.locker.TryLock(ctx, t.keys[0])
+		},
+	}
+	Do = &Way{
+		Waits: true, weight: 2,
+		run: func(ctx context.Context, t target, use func(context.Context, *redlock.Lease)) error {
+			return t.locker.Do(ctx, t.keys[0], func(ctx context.Context, lease *redlock.Lease) error {
+				use(ctx, lease)
+				return nil
+			})
+		},
+	}
+	Elect = &Way{
+		Waits: true, Fenced: true, weight: 1, again: true,
+		run: func(ctx context.Context, t target, use func(context.Context, *redlock.Lease)) error {
+			return t.locker.Elect(ctx, t.keys[0], func(ctx context.Context, term uint64) error {
+				lease := redlock.FromContext(ctx)
+				if term != lease.Fence() { // the judge sees only the fence
+					panic(fmt.Sprintf("a leader has term %d and fence %d", term, lease.Fence()))
+				}
+				use(ctx, lease)
+				return nil
+			})
+		},
+	}
+	LockAll = &Way{
+		Locks: TwoKeys, Waits: true, Fenced: true, weight: 1,
+		acquire: func(ctx context.Context, t target) (*redlock.Lease, error) {
+			return t.locker.LockAll(ctx, t.keys...)
+		},
+	}
+	TryLockAll = &Way{
+		Locks: TwoKeys, Fenced: true, weight: 1,
+		acquire: func(ctx context.Context, t target) (*redlock.Lease, error) {
+			return t.locker.TryLockAll(ctx, t.keys...)
+		},
+	}
+	Acquire = &Way{
+		Locks: Slot, Waits: true, Fenced: true, weight: 1,
+		acquire: func(ctx context.Context, t target) (*redlock.Lease, error) {
+			return t.semaphore.Acquire(ctx)
+		},
+	}
+	TryAcquire = &Way{
+		Locks: Slot, Fenced: true, weight: 1,
+		acquire: func(ctx context.Context, t target) (*redlock.Lease, error) {
+			return t.semaphore.TryAcquire(ctx)
+		},
+	}
+)
+
+// Draw returns one of the [Ways] that the mode has.
+func Draw(r *rand.Rand, plain bool) *Way {
+	var lots []*Way
+	for _, way := range Ways {
+		if plain && way.Fenced {
+			continue
+		}
+		for range way.weight {
+			lots = append(lots, way)
+		}
+	}
+	return lots[r.IntN(len(lots))]
+}
+
+// Keys are what the clients of a run share.
+type Keys struct {
+	Single    []string // for ways that lock one key; a key that stands twice is drawn more often
+	Sets      []string // for those that lock two
+	Semaphore string
+}
+
+// Draw returns the keys for one call.
+func (k Keys) Draw(r *rand.Rand, way *Way) []string {
+	switch way.Locks {
+	case TwoKeys:
+		order := r.Perm(len(k.Sets))
+		return []string{k.Sets[order[0]], k.Sets[order[1]]}
+	case Slot:
+		return []string{k.Semaphore}
+	}
+	return []string{k.Single[r.IntN(len(k.Single))]}
+}
+
+// ErrTicketLeft matches the error of [ByTicket] when the ticket stays until it expires.
+var ErrTicketLeft = errors.New("the ticket is left")
+
+// ByTicket locks a key, detaches the lease, and resumes the ticket, as a process does that goes on
+// with the lock of another one.
+var ByTicket = &Way{
+	Waits: true, Fenced: true,
+	acquire: func(ctx context.Context, t target) (*redlock.Lease, error) {
+		lease, err := t.locker.Lock(ctx, t.keys[0])
+		if err != nil {
+			return nil, err
+		}
+		ticket, err := lease.Detach(ctx)
+		if err != nil {
+			return nil, err
+		}
+		lease, err = t.locker.Resume(context.WithoutCancel(ctx), ticket)
+		if err != nil {
+			return nil, fmt.Errorf("%w: %w", ErrTicketLeft, err)
+		}
+		return lease, nil
+	},
+}
+
+// Resume returns the way that resumes a ticket, which stands for such a resource.
+func Resume(ticket string, locks Resource) *Way {
+	return &Way{
+		Locks: locks, Fenced: true,
+		acquire: func(ctx context.Context, t target) (*redlock.Lease, error) {
+			return t.locker.Resume(ctx, ticket)
+		},
+	}
+}

@@ -1,10 +1,10 @@
 // Command peers compares this library with others, or with another version of itself. Each turn has
-// a client in a new process, and new servers on loopback. Clients take turns in rounds, so that
+// a client in new processes, and new servers on loopback. Clients take turns in rounds, so that
 // what the machine does meanwhile hits all of them. It is a module of its own, so that the library
 // does not depend on what it is compared with.
 //
 // The load and the Redis servers are those of redlock bench. Package turn is what runs in the
-// process of a turn.
+// processes of a turn.
 package main
 
 import (
@@ -12,6 +12,7 @@ import (
 	"context"
 	"errors"
 	"flag"
+	"fmt"
 	"log"
 	"os"
 	"os/signal"
@@ -21,11 +22,17 @@ import (
 	"time"
 )
 
+const (
+	defaultRounds = 7
+	defaultTurn   = time.Second
+)
+
 // options are the flags, which describe them.
 type options struct {
-	base, only, clients, docs string
-	rounds                    int
-	turn                      time.Duration
+	base, only, clients string
+	docs, save, profile string
+	rounds              int
+	turn                time.Duration
 }
 
 func main() {
@@ -33,11 +40,14 @@ func main() {
 	log.SetPrefix("peers: ")
 	var o options
 	flag.StringVar(&o.base, "base", "", "compare this library with another version of itself: a checkout's directory, or a git revision")
-	flag.StringVar(&o.only, "only", "", "workloads, comma-separated: distinct, single, contended, hung, disk, callers; default all, with -base 1, 16, 64 and 256 workers")
+	flag.StringVar(&o.only, "only", "", "workloads, comma-separated: "+strings.Join(families(), ", ")+
+		", one of a family such as far20, or none; default all, with -base 1, 16, 64 and 256 workers")
 	flag.StringVar(&o.clients, "clients", "", "clients, comma-separated, such as Fenced,redsync; default all, with -base Fenced,Plain")
-	flag.IntVar(&o.rounds, "rounds", 7, "how often each client has its turn")
-	flag.DurationVar(&o.turn, "turn", time.Second, "how long a turn is measured; -rounds 2 -turn 300ms shows that everything works")
+	flag.IntVar(&o.rounds, "rounds", defaultRounds, "how often each client has its turn; long workloads have fewer rounds")
+	flag.DurationVar(&o.turn, "turn", defaultTurn, "how long a turn is measured; -rounds 2 -turn 300ms shows that everything works")
 	flag.StringVar(&o.docs, "docs", "", "write benchmarks.md and callers.svg into this directory; default: the page on stdout")
+	flag.StringVar(&o.save, "save", "", "keep the result of each workload in this `file`; the page also has the file's other results")
+	flag.StringVar(&o.profile, "profile", "", "write a CPU profile of each turn of this library into this `directory`")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -46,48 +56,111 @@ func main() {
 	}
 }
 
+// compare measures, and writes the page. If turns fail, it does both before it returns an error.
 func compare(ctx context.Context, o options) (err error) {
-	if o.docs != "" && (o.base != "" || o.only != "" || o.clients != "") {
-		return errors.New("-docs is for the whole page: without -base, -only and -clients")
+	if err := o.complete(); err != nil {
+		return err
 	}
-	if o.rounds < 1 || o.turn <= 0 {
+	if workerTags != "etcd" {
+		missing["etcd"] = "etcd is left out: this program was compiled without -tags etcd."
+	}
+	r := &run{Rounds: o.rounds, Turn: o.turn, profiles: o.profile}
+	if o.profile != "" {
+		if err := os.MkdirAll(o.profile, 0o777); err != nil {
+			return err
+		}
+	}
+	if o.save != "" {
+		if err := r.restore(o.save); err != nil {
+			return err
+		}
+	}
+	if r.dir, err = os.MkdirTemp("", "peers-*"); err != nil {
+		return err
+	}
+	defer os.RemoveAll(r.dir)
+	if err := r.addClients(ctx, o.wantedClients(), o.base); err != nil {
+		return err
+	}
+	var failures []error
+	for _, w := range o.wantedWorkloads() {
+		found, err := r.measure(ctx, w)
+		if err != nil {
+			return err
+		}
+		for _, failure := range found.Failures {
+			failures = append(failures, errors.New(failure))
+		}
+		r.add(found)
+		if o.save != "" {
+			failures = append(failures, r.save(o.save))
+		}
+	}
+	if o.base != "" {
+		err = r.writeVersions(os.Stdout)
+	} else {
+		err = r.writePage(o.docs)
+	}
+	return errors.Join(append(failures, err)...)
+}
+
+// complete checks the options, and sets the defaults of -base.
+func (o *options) complete() error {
+	switch {
+	case (o.docs != "" || o.save != "") && (o.base != "" || o.clients != ""):
+		return errors.New("-docs and -save are for the page: without -base and -clients")
+	case o.docs != "" && o.only != "" && o.save == "":
+		return errors.New("-docs is for the whole page: with -only, it takes the rest from -save")
+	case o.only == "none" && o.save == "":
+		return errors.New("-only none writes the page from a file: use -save as well")
+	case o.rounds < 1 || o.turn <= 0:
 		return errors.New("-rounds is at least 1, and -turn is a time such as 1s")
 	}
 	if o.base != "" {
 		o.clients = cmp.Or(o.clients, "Fenced,Plain")
 		o.only = cmp.Or(o.only, "single,distinct")
 	}
-	if workerTags != "etcd" {
-		missing = append(missing, "etcd is left out: this program was compiled without -tags etcd.")
+	if o.only == "none" {
+		return nil
 	}
-	wantedClients := slices.DeleteFunc(slices.Clone(clients), func(c client) bool {
-		return !chosen(o.clients, c.Name)
-	})
-	wantedWorkloads := slices.DeleteFunc(slices.Clone(workloads), func(w workload) bool {
-		return !chosen(o.only, w.family()) || w.versions && o.base == ""
-	})
-	if len(wantedClients) == 0 || len(wantedWorkloads) == 0 {
-		return errors.New("nothing to do: see -help for workloads and clients")
-	}
-
-	r := &run{Rounds: o.rounds, Turn: o.turn}
-	if r.dir, err = os.MkdirTemp("", "peers-*"); err != nil {
-		return err
-	}
-	defer os.RemoveAll(r.dir)
-	if err := r.addClients(ctx, wantedClients, o.base); err != nil {
-		return err
-	}
-	for _, w := range wantedWorkloads {
-		if err := r.measure(ctx, w); err != nil {
-			return err
+	for name := range strings.SplitSeq(o.only, ",") {
+		if !slices.ContainsFunc(workloads, func(w workload) bool { return w.chosenBy(name) }) {
+			return fmt.Errorf("there is no workload %q: see -help", name)
 		}
 	}
-	if o.base != "" {
-		return r.writeVersions(os.Stdout)
+	if len(o.wantedWorkloads()) == 0 {
+		return errors.New("nothing to do: see -help for workloads and clients")
 	}
-	return r.writePage(o.docs)
+	return nil
 }
+
+func (o *options) wantedClients() []client {
+	return slices.DeleteFunc(slices.Clone(clients), func(c client) bool { return !chosen(o.clients, c.Name) })
+}
+
+// wantedWorkloads returns the chosen workloads in which a chosen client takes part.
+func (o *options) wantedWorkloads() []workload {
+	var wanted []workload
+	for _, w := range workloads {
+		hasClient := slices.ContainsFunc(w.clients, func(name string) bool { return chosen(o.clients, name) })
+		if hasClient && w.chosenBy(o.only) && (o.base != "" || !w.versions) {
+			wanted = append(wanted, w)
+		}
+	}
+	return wanted
+}
+
+// families returns the names of the groups of workloads.
+func families() []string {
+	var names []string
+	for _, w := range workloads {
+		names = append(names, w.family)
+	}
+	return slices.Compact(names)
+}
+
+// chosenBy reports whether a value of -only has the workload.
+func (w workload) chosenBy(list string) bool { return chosen(list, w.family) || chosen(list, w.Name) }
 
 // chosen reports whether a comma-separated list has a name. An empty list has all.
 func chosen(list, name string) bool {

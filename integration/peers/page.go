@@ -5,32 +5,27 @@ import (
 	_ "embed"
 	"errors"
 	"io"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"text/template"
-	"time"
 
 	"github.com/quorumlock/quorumlock/internal/report"
 )
-
-// columns are those of the tables.
-var columns = []string{"locks/s", "p50 ms", "p99 ms", "max ms", "client µs", "nodes µs"}
 
 //go:embed page.md
 var pageText string
 
 var pageTemplate = template.Must(template.New("").Funcs(template.FuncMap{
-	"columns": func() []string { return columns },
 	"grouped": report.Grouped[int],
 	"machine": func() string {
 		// What is not known is left out.
 		said, _ := exec.Command("sh", "-c", machine).Output()
 		return string(said)
 	},
-	"missing": func() []string { return missing },
-	"today":   func() string { return time.Now().Format(time.DateOnly) },
 }).Parse(pageText))
 
 // writePage writes the page and its pictures into a directory, or the page to stdout.
@@ -49,9 +44,14 @@ func (r *run) writePage(dir string) error {
 
 // writeVersions writes a table for each workload, which compares two versions of the library.
 func (r *run) writeVersions(out io.Writer) error {
-	columns = append(columns, "allocations", "p50 ms"+ratio, "p99 ms"+ratio, "client µs"+ratio, "allocations"+ratio)
 	for _, w := range r.results {
-		w.Peer = "before"
+		own := slices.DeleteFunc(slices.Clone(w.Columns), func(column string) bool {
+			return len(w.values(w.Clients[0].Name, column)) == 0 // it compares with another client
+		})
+		w.Columns = slices.Concat([]string{"÷ before"}, own, []string{"allocations"})
+		for _, name := range []string{"p50 ms", "p99 ms", "client µs", "nodes µs", "allocations"} {
+			w.Columns = append(w.Columns, name+" ÷ before")
+		}
 		if err := pageTemplate.ExecuteTemplate(out, "table", w); err != nil {
 			return err
 		}
@@ -69,9 +69,56 @@ func (r *run) On(workload string) result {
 	return result{}
 }
 
-// Against returns the results in which clients are compared with a peer; "": the others.
-func (r *run) Against(peer string) []result {
-	return slices.DeleteFunc(slices.Clone(r.results), func(one result) bool { return one.Peer != peer })
+// In returns the results of some families of workloads.
+func (r *run) In(families ...string) []result {
+	return slices.DeleteFunc(slices.Clone(r.results), func(one result) bool {
+		return !slices.Contains(families, one.family)
+	})
+}
+
+// Rough reports whether a result is from a short run.
+func (r *run) Rough() bool {
+	return slices.ContainsFunc(r.results, func(one result) bool { return one.Rough })
+}
+
+// Days says when the results were measured.
+func (r *run) Days() string {
+	days := map[string]bool{}
+	for _, one := range r.results {
+		days[one.Day] = true
+	}
+	return strings.Join(slices.Sorted(maps.Keys(days)), " and ")
+}
+
+// Failures returns the errors of all turns that failed.
+func (r *run) Failures() []string {
+	var all []string
+	for _, one := range r.results {
+		all = append(all, one.Failures...)
+	}
+	return all
+}
+
+// Notes describes each client, or says why it is left out.
+func (r *run) Notes() []string {
+	all := slices.Clone(r.Clients)
+	for _, one := range r.results {
+		all = append(all, one.Clients...) // saved results may have clients that this program has not
+	}
+	var notes []string
+	described := map[string]bool{}
+	for _, c := range all {
+		if !described[c.Name] {
+			notes = append(notes, "**"+c.Title()+"**: "+c.Note)
+		}
+		described[c.Name] = true
+	}
+	for _, name := range slices.Sorted(maps.Keys(missing)) {
+		if !described[name] {
+			notes = append(notes, missing[name])
+		}
+	}
+	return notes
 }
 
 // curve draws the workloads with more and more callers.
@@ -83,7 +130,7 @@ func (r *run) curve() *report.Picture {
 		}
 		for _, c := range r.On("callers10").Clients {
 			line := report.Line{Name: c.Title()}
-			for _, step := range r.Against("") {
+			for _, step := range r.In("callers") {
 				line.Points = append(line.Points, report.Point{X: float64(step.Workers), Y: step.Median(c.Name, column)})
 			}
 			chart.Lines = append(chart.Lines, line)

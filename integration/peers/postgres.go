@@ -18,7 +18,7 @@ func init() {
 	slices.Reverse(folders)
 	os.Setenv("PATH", strings.Join(append(filepath.SplitList(os.Getenv("PATH")), folders...), ":"))
 	if _, err := exec.LookPath("postgres"); err != nil {
-		missing = append(missing, "PostgreSQL is left out: this machine has no server; Debian's package is postgresql.")
+		missing["PostgreSQL advisory"] = "PostgreSQL is left out: this machine has no server; Debian's package is postgresql."
 		return
 	}
 	clients = append(clients, client{

@@ -1,72 +1,136 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/quorumlock/quorumlock/integration/peers/turn"
 )
 
-// result is what was measured in one workload.
+// result is a workload, and what was measured in it.
 type result struct {
 	workload
-	Clients []client                  // that took part
-	figures map[string][]turn.Figures // by client; one for each round
+	measured
 }
 
-// ratio ends the names of columns that compare a figure with that of the other version.
-const ratio = " ÷ before"
+// measured is the part of a result that -save keeps.
+type measured struct {
+	Clients  []client // that took part
+	Rounds   int
+	Length   time.Duration // of a turn
+	Rough    bool          // the run had fewer or shorter turns than by default
+	Day      string
+	Took     time.Duration
+	Figures  map[string][]turn.Figures // by client; one for each round, empty if the turn failed
+	Failures []string                  // of turns
+}
+
+// failureCounts are the figures that count failures. A median would hide a rare one.
+var failureCounts = []string{"failed %", "lost"}
+
+// Of returns a cell of a table, or a dash. A column is one of these:
+//
+//   - the name of a figure: its median, or its worst value if it counts failures;
+//   - "FIGURE ÷ CLIENT": see [result.Ratio];
+//   - "÷ CLIENT": the same for locks/s.
+func (r result) Of(client, column string) string {
+	values := r.values(client, column)
+	if len(values) > 0 && slices.Contains(failureCounts, column) {
+		return count(slices.Max(values))
+	}
+	if len(values) > 0 {
+		return digits(median(values))
+	}
+	if name, base, ok := strings.Cut(column, "÷ "); ok {
+		return r.Ratio(client, cmp.Or(strings.TrimSpace(name), "locks/s"), base)
+	}
+	return "–"
+}
 
 // Median returns a figure of a client; 0 if there is none.
-func (r result) Median(client, name string) float64 {
-	middle, _, _ := spread(r.figures[client], name, nil)
-	return middle
-}
+func (r result) Median(client, name string) float64 { return median(r.values(client, name)) }
 
-// Of is Median with three digits, or a dash. For a name that ends with ratio, it is Ratio.
-func (r result) Of(client, name string) string {
-	if name, ok := strings.CutSuffix(name, ratio); ok {
-		return r.Ratio(client, name)
-	}
-	value := r.Median(client, name)
-	if value == 0 && (name != "locks/s" || r.figures[client] == nil) {
-		return "–"
-	}
-	return digits(value)
-}
+// Range returns the median of a figure, with its smallest and its largest value.
+func (r result) Range(client, name string) string { return withRange(r.values(client, name)) }
 
-// Ratio compares a figure of a client with that of the peer, or of the client's other version.
-func (r result) Ratio(client, name string) string {
-	base := r.Peer
-	if r.figures[client+before] != nil {
+// Ratio divides a figure of a client by that of another client in the same round, and returns the
+// median of the quotients, with the smallest and the largest. The base "before" is the client's
+// other version.
+func (r result) Ratio(client, name, base string) string {
+	if " "+base == before {
 		base = client + before
 	}
 	if r.Median(base, name) == 0 {
 		return "–"
 	}
-	middle, low, high := spread(r.figures[client], name, r.figures[base])
-	return fmt.Sprintf("%s (%s–%s)", digits(middle), digits(low), digits(high))
+	return withRange(quotients(r.Figures[client], r.Figures[base], name))
 }
 
-// spread returns the median, the smallest and the largest value of a figure; 0 if there is none.
-// With base, values are divided by those of base in the same round, if that has one.
-func spread(all []turn.Figures, name string, base []turn.Figures) (middle, low, high float64) {
+// Over is like Ratio, but compares a client with itself in another workload.
+func (r result) Over(other result, client, name string) string {
+	return withRange(quotients(r.Figures[client], other.Figures[client], name))
+}
+
+// Turns says how many turns each client had.
+func (r result) Turns() string {
+	if r.Rounds == 1 {
+		return "1 turn"
+	}
+	return fmt.Sprint(r.Rounds, " turns")
+}
+
+// values returns a figure of all turns of a client that have it.
+func (r result) values(client, name string) []float64 {
 	var values []float64
-	for i, f := range all {
-		if base == nil {
-			values = append(values, f[name])
-		} else if base[i][name] > 0 {
-			values = append(values, f[name]/base[i][name])
+	for _, f := range r.Figures[client] {
+		if value, ok := f[name]; ok {
+			values = append(values, value)
 		}
 	}
-	if len(values) == 0 {
-		return 0, 0, 0
+	return values
+}
+
+// quotients divides a figure by that of base, for each round in which both have it.
+func quotients(turns, base []turn.Figures, name string) []float64 {
+	var values []float64
+	for round := range min(len(turns), len(base)) {
+		if value, ok := turns[round][name]; ok && base[round][name] > 0 {
+			values = append(values, value/base[round][name])
+		}
 	}
-	slices.Sort(values)
-	middle = (values[(len(values)-1)/2] + values[len(values)/2]) / 2
-	return middle, values[0], values[len(values)-1]
+	return values
+}
+
+// median returns 0 if there are no values.
+func median(values []float64) float64 {
+	if len(values) == 0 {
+		return 0
+	}
+	sorted := slices.Sorted(slices.Values(values))
+	return (sorted[(len(sorted)-1)/2] + sorted[len(sorted)/2]) / 2
+}
+
+// withRange writes the median, the smallest and the largest value, or a dash.
+func withRange(values []float64) string {
+	switch len(values) {
+	case 0:
+		return "–"
+	case 1:
+		return digits(values[0])
+	}
+	return fmt.Sprintf("%s (%s–%s)", digits(median(values)), digits(slices.Min(values)), digits(slices.Max(values)))
+}
+
+// count writes a number of failures, or their share. It never rounds to 0.
+func count(v float64) string {
+	if v >= 10 {
+		return strconv.FormatFloat(v, 'f', 0, 64)
+	}
+	return strconv.FormatFloat(v, 'g', 2, 64)
 }
 
 // digits writes three digits, or more before the point.

@@ -31,6 +31,12 @@ func startRedis(ctx context.Context, _ string, w workload) (servers, error) {
 	return testbed.Start(ctx, spec)
 }
 
+// startOneRedis starts one Redis server, however many the workload has for other clients.
+func startOneRedis(ctx context.Context, dir string, w workload) (servers, error) {
+	w.nodes = 1
+	return startRedis(ctx, dir, w)
+}
+
 // hangLast makes the last of some Redis servers stop answering.
 func hangLast(ctx context.Context, on servers) error {
 	nodes := on.(*testbed.Bed).Nodes()

@@ -1,7 +1,9 @@
 package main
 
 import (
+	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -12,27 +14,48 @@ import (
 // workload is what all clients do in turn.
 type workload struct {
 	Name, Title string
-	turn.Task   // without what differs from turn to turn
-	nodes       int
-	clients     []string // that take part
-	Peer        string   // what the others are compared with
-	hung        bool     // one node stops answering after the warm-up
-	disk        bool     // servers write to disk before they answer
-	versions    bool     // only for comparing versions
+	family      string // the flag -only chooses a workload by this, or by its name
+	turn.Task          // of each process, without what differs from turn to turn
+
+	// play is one turn, on servers that are running.
+	play    func(context.Context, workload, *team) (turn.Figures, error)
+	clients []string // that take part
+	Columns []string // of its table; see [result.Of]
+
+	nodes      int
+	processes  int           // 0 means 1
+	roundTrip  time.Duration // to the nodes, for playFar
+	hung       bool          // one node stops answering after the warm-up
+	disk       bool          // servers write to disk before they answer
+	versions   bool          // only for comparing versions
+	mostRounds int           // for long turns; 0: as many as the run has
+	leastTurn  time.Duration // how long a turn is measured at least
 }
 
-// family is the name by which the flag -only chooses the workload.
-func (w workload) family() string { return strings.TrimRight(w.Name, "0123456789") }
+// progress returns the columns of one turn, in a line.
+func (w workload) progress(f turn.Figures) string {
+	var parts []string
+	for _, name := range w.Columns {
+		if value, ok := f[name]; ok {
+			parts = append(parts, name+" "+digits(value))
+		}
+	}
+	return strings.Join(parts, ", ")
+}
 
 var workloads = []workload{
-	onRedis(workload{Name: "single", Title: "1 worker", Task: workers(1)}),
-	onRedis(workload{Name: "distinct16", Title: "16 workers, distinct keys", Task: workers(16), versions: true}),
-	onRedis(workload{Name: "distinct64", Title: "64 workers, distinct keys", Task: workers(64), versions: true}),
-	onRedis(workload{Name: "distinct", Title: "256 workers, distinct keys", Task: workers(256)}),
-	onRedis(workload{Name: "contended", Title: "64 workers, one key", Task: turn.Task{Workers: 64, OneKey: true}}),
-	onRedis(workload{Name: "hung", Title: "64 workers, distinct keys, one node of five hung", Task: workers(64), hung: true}),
-	onDisk(workload{Name: "disk64", Title: "64 workers, distinct keys, written to disk", Task: workers(64)}),
-	onDisk(workload{Name: "disk1", Title: "1 worker, written to disk", Task: workers(1)}),
+	distinct("single", "1 worker", 1).withLimit().in("single"),
+	distinct("distinct16", "16 workers, distinct keys", 16).forVersions(),
+	distinct("distinct64", "64 workers, distinct keys", 64).forVersions(),
+	distinct("distinct256", "256 workers, distinct keys", 256).withLimit(),
+	contended(),
+	hung(),
+	onDisk("disk64", "64 workers, distinct keys, written to disk", 64),
+	onDisk("disk1", "1 worker, written to disk", 1),
+	far(1),
+	far(20),
+	farContended(1),
+	farContended(20),
 	callers(10),
 	callers(100),
 	callers(1000),
@@ -40,32 +63,104 @@ var workloads = []workload{
 	callers(100_000),
 }
 
-func workers(count int) turn.Task { return turn.Task{Workers: count} }
+// loadColumns are what every load measures.
+var loadColumns = []string{"locks/s", "p50 ms", "p99 ms", "max ms", "client µs", "nodes µs", "failed %"}
 
-// onRedis makes w a comparison of locks on Redis.
-func onRedis(w workload) workload {
-	w.nodes = 5
-	w.clients = []string{"Fenced", "Plain", "redsync", "redsync over rueidis"}
-	w.Peer = "redsync"
+// withLoadColumns returns some columns, and loadColumns after them.
+func withLoadColumns(first ...string) []string { return slices.Concat(first, loadColumns) }
+
+// distinct compares locks on Redis. Each lock has a new key.
+func distinct(name, title string, workers int) workload {
+	return workload{
+		Name:    name,
+		Title:   title,
+		family:  "distinct",
+		Task:    turn.Task{Workers: workers},
+		play:    playLoad,
+		clients: []string{"Fenced", "Plain", "redsync", "redsync over rueidis"},
+		Columns: withLoadColumns("÷ redsync"),
+		nodes:   5,
+	}
+}
+
+// withLimit adds the clients that are no Redlock library.
+func (w workload) withLimit() workload {
+	w.clients = append(w.clients, "rueidislock", turn.RawSockets)
+	w.Columns = withLoadColumns("÷ redsync", "÷ raw sockets", "p50 ms ÷ raw sockets")
 	return w
 }
 
-// onDisk makes w a comparison with other databases.
-func onDisk(w workload) workload {
+func (w workload) in(family string) workload {
+	w.family = family
+	return w
+}
+
+func (w workload) forVersions() workload {
+	w.versions = true
+	return w
+}
+
+func contended() workload {
+	w := distinct("contended", "64 workers, one key", 64).in("contended")
+	w.OneKey = true
+	w.clients = append(w.clients, "rueidislock")
+	return w
+}
+
+func hung() workload {
+	w := distinct("hung", "64 workers, distinct keys, one node of five hung", 64).in("hung")
+	w.hung = true
+	w.mostRounds = 3
+	return w
+}
+
+// onDisk compares with other databases.
+func onDisk(name, title string, workers int) workload {
+	w := distinct(name, title, workers).in("disk")
+	w.clients = []string{"Fenced", "etcd", "PostgreSQL advisory"}
+	w.Columns = withLoadColumns("÷ etcd")
 	w.nodes = 3
 	w.disk = true
-	w.clients = []string{"Fenced", "etcd", "PostgreSQL advisory"}
-	w.Peer = "etcd"
+	return w
+}
+
+// far is one worker whose round trip to the nodes takes some milliseconds.
+func far(ms int) workload {
+	w := distinct(fmt.Sprint("far", ms), fmt.Sprintf("%d ms away, 1 worker", ms), 1).in("distance")
+	w.play = playFar
+	w.clients = []string{"Fenced", "redsync", turn.RawSockets}
+	w.Columns = []string{"÷ redsync", twoRoundTrips, "round trip ms", "locks/s", "p50 ms", "p99 ms", "max ms", "failed %"}
+	w.roundTrip = time.Duration(ms) * time.Millisecond
+	return w
+}
+
+// farContended is like far, for processes that want the same key.
+func farContended(ms int) workload {
+	w := far(ms)
+	w.Name = fmt.Sprint("farcontended", ms)
+	w.Title = fmt.Sprintf("%d ms away, 4 processes, one key, held for 5 ms", ms)
+	w.OneKey = true
+	w.Hold = 5 * time.Millisecond
+	w.clients = []string{"Fenced", "redsync"}
+	w.Columns = []string{"÷ redsync", "round trip ms", "locks/s", "smallest share %", "p50 ms", "p99 ms", "max ms", "failed %"}
+	w.processes = 4
+	w.mostRounds = 3
+	w.leastTurn = 150 * w.roundTrip // so that each process can have the key often
 	return w
 }
 
 // callers is a step of the curve of more and more callers.
 func callers(n int) workload {
 	return workload{
-		Name:    fmt.Sprint("callers", n),
-		Title:   report.Grouped(n) + " callers",
-		Task:    turn.Task{Workers: n, Hold: 10 * time.Millisecond, Leases: 100, TTL: 3 * time.Second},
-		nodes:   3,
-		clients: []string{"Fenced", "redsync"},
+		Name:       fmt.Sprint("callers", n),
+		Title:      report.Grouped(n) + " callers",
+		family:     "callers",
+		Task:       turn.Task{Workers: n, Hold: 10 * time.Millisecond, Leases: 100, TTL: 3 * time.Second},
+		play:       playLoad,
+		clients:    []string{"Fenced", "redsync"},
+		Columns:    withLoadColumns("lost"),
+		nodes:      3,
+		mostRounds: 3,
+		leastTurn:  5 * time.Second, // long enough for a lease that is not extended to be lost
 	}
 }

@@ -19,6 +19,7 @@ var clients = map[string]func(context.Context, Task) (Lock, error){
 	"Plain":                openOurs(redlock.Plain),
 	"redsync":              openRedsync,
 	"redsync over rueidis": openRedsyncRueidis,
+	"rueidislock":          openRueidislock,
 	"PostgreSQL advisory":  openAdvisory,
 }
 

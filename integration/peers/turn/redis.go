@@ -11,6 +11,7 @@ import (
 	"github.com/redis/go-redis/v9"
 	"github.com/redis/rueidis"
 	"github.com/redis/rueidis/rueidiscompat"
+	"github.com/redis/rueidis/rueidislock"
 
 	"github.com/quorumlock/quorumlock/internal/bench/load"
 	"github.com/quorumlock/quorumlock/redlock"
@@ -76,4 +77,28 @@ func (l redsyncLease) Unlock(ctx context.Context) error {
 func (l redsyncLease) held(ctx context.Context) bool {
 	extended, _ := l.mutex.ExtendContext(ctx) // if not, the lease lasts until its time is over
 	return extended || time.Now().Before(l.mutex.Until())
+}
+
+func openRueidislock(_ context.Context, t Task) (Lock, error) {
+	locker, err := rueidislock.NewLocker(rueidislock.LockerOption{
+		ClientOption:   rueidis.ClientOption{InitAddress: t.Addrs},
+		NoLoopTracking: true,
+	})
+	if err != nil {
+		return nil, err
+	}
+	return func(ctx context.Context, key string) (load.Lease, error) {
+		holding, release, err := locker.WithContext(ctx, key)
+		return rueidisLease{holding, release}, err
+	}, nil
+}
+
+type rueidisLease struct {
+	holding context.Context // ends when the lock is lost
+	release func()          // returns when the keys are deleted
+}
+
+func (l rueidisLease) Unlock(context.Context) error {
+	defer l.release()
+	return l.holding.Err()
 }

@@ -10,7 +10,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"runtime"
+	"runtime/pprof"
 	"time"
 
 	"github.com/redis/go-redis/v9/logging"
@@ -18,7 +20,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/bench/load"
 )
 
-// Task is one turn: a client under load, in a process of its own.
+// Task is what one process does in a turn.
 type Task struct {
 	Client  string
 	Addrs   []string
@@ -29,10 +31,11 @@ type Task struct {
 	Leases  int           // that are held before and during the load
 	Warm    time.Duration // load before measuring
 	For     time.Duration
+	Profile string // how the names of files with CPU profiles begin; "": none is written
 }
 
-// Work is the main function of a turn's process. It exchanges JSON messages: it reads a [Task],
-// says when the warm-up is over, measures after the next message, and writes the [Result].
+// Work is the main function of a turn's process. It exchanges JSON messages, the first of which is
+// the [Task].
 func Work(ctx context.Context, input io.Reader, output io.Writer) error {
 	in := json.NewDecoder(input)
 	out := json.NewEncoder(output)
@@ -41,6 +44,14 @@ func Work(ctx context.Context, input io.Reader, output io.Writer) error {
 		return err
 	}
 	logging.Disable() // go-redis writes a line for each failed connection
+	if t.Client == RawSockets {
+		return t.workRaw(in, out)
+	}
+	return t.workLoad(ctx, in, out)
+}
+
+// workLoad puts the task's client under load.
+func (t Task) workLoad(ctx context.Context, in *json.Decoder, out *json.Encoder) error {
 	lock, err := Open(ctx, t)
 	if err != nil {
 		return err
@@ -49,15 +60,54 @@ func Work(ctx context.Context, input io.Reader, output io.Writer) error {
 	if err != nil {
 		return err
 	}
-	warm := t.drive(ctx, lock, t.Warm, "warm")
-	if err := errors.Join(out.Encode("warm"), in.Decode(new(string))); err != nil {
+	r, err := t.measure(in, out, func(length time.Duration, prefix string) (Result, error) {
+		return t.drive(ctx, lock, length, prefix), nil
+	})
+	if err != nil {
 		return err
 	}
-	runtime.GC()
-	r := t.drive(ctx, lock, t.For, "bench")
-	r.Figures["lost"] = float64(countLost())
-	r.Figures["all locks"] += warm.Figures["all locks"]
+	r.Lost = countLost()
 	return out.Encode(r)
+}
+
+// driver locks and unlocks keys that begin with prefix, for some time.
+type driver func(length time.Duration, prefix string) (Result, error)
+
+// measure warms up, says that it has, and measures after the next message.
+func (t Task) measure(in *json.Decoder, out *json.Encoder, drive driver) (Result, error) {
+	warm, err := drive(t.Warm, "warm")
+	if err != nil {
+		return Result{}, err
+	}
+	runtime.GC()
+	if err := errors.Join(out.Encode("warm"), in.Decode(new(string))); err != nil {
+		return Result{}, err
+	}
+	endProfile, err := t.beginProfile("")
+	if err != nil {
+		return Result{}, err
+	}
+	r, err := drive(t.For, "bench")
+	r.WarmLocks = warm.Locks
+	return r, errors.Join(err, endProfile())
+}
+
+// beginProfile begins a CPU profile, if the task wants profiles. suffix is for the file's name.
+func (t Task) beginProfile(suffix string) (end func() error, err error) {
+	if t.Profile == "" {
+		return func() error { return nil }, nil
+	}
+	file, err := os.Create(t.Profile + suffix + ".pprof")
+	if err != nil {
+		return nil, err
+	}
+	if err := pprof.StartCPUProfile(file); err != nil {
+		return nil, errors.Join(err, file.Close())
+	}
+	return func() error {
+		pprof.StopCPUProfile()
+		return file.Close()
+	}, nil
 }
 
 // drive has the workers lock and unlock for some time. What is under way at the end is given up.
@@ -69,16 +119,18 @@ func (t Task) drive(ctx context.Context, lock Lock, length time.Duration, prefix
 		Hold:    t.Hold,
 		Record:  m.record,
 	})
-	cpu := load.ProcessorTime()
-	allocations := load.Allocations()
-	begin := time.Now()
-	m.end = begin.Add(length)
-	workers.Schedule(begin, m.end)
-	time.Sleep(length)
-	cpu = load.ProcessorTime() - cpu
-	allocations = load.Allocations() - allocations
+	cpu, allocations := usage(func() {
+		begin := time.Now()
+		m.end = begin.Add(length)
+		workers.Schedule(begin, m.end)
+		time.Sleep(length)
+	})
 	workers.Stop()
-	return m.result(length, cpu, allocations)
+	r := m.counted
+	r.CPU = cpu
+	r.Allocations = allocations
+	r.Length = length
+	return r
 }
 
 // newLock returns how a worker locks its next key.

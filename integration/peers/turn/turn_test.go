@@ -44,8 +44,8 @@ func TestFigures(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			got := Task{Workers: 2, Hold: 10 * time.Millisecond}.drive(t.Context(), row.lock, time.Second, "k")
 			for figure, want := range row.want {
-				if got.Figures[figure] != want {
-					t.Errorf("a client that %s: got %v %s, want %v", name, got.Figures[figure], figure, want)
+				if value := got.Figures()[figure]; value != want {
+					t.Errorf("a client that %s: got %v %s, want %v", name, value, figure, want)
 				}
 			}
 			if got.FirstError != row.firstError {

@@ -1,0 +1,61 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"os/exec"
+
+	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/internal/testbed"
+)
+
+// team is the processes of one turn, and their servers. It is the other side of [turn.Work].
+type team struct {
+	program string
+	task    turn.Task // of each process, unless the workload says otherwise
+	on      servers
+	started []*testbed.Worker
+}
+
+// start starts some processes with the same task. They are killed when ctx ends.
+func (t *team) start(ctx context.Context, count int, task turn.Task) ([]*testbed.Worker, error) {
+	var all []*testbed.Worker
+	for range count {
+		name := fmt.Sprint("process", len(t.started)+1)
+		own := task
+		if own.Profile != "" {
+			own.Profile += "-" + name
+		}
+		process, err := testbed.StartWorker(name, exec.Command(t.program), own)
+		if err != nil {
+			return nil, err
+		}
+		context.AfterFunc(ctx, func() { _ = process.Kill() })
+		t.started = append(t.started, process)
+		all = append(all, process)
+	}
+	return all, nil
+}
+
+// kill returns when all processes have ended.
+func (t *team) kill() { testbed.KillWorkers(t.started) }
+
+// ask sends a message to all processes, and then returns the reply of each.
+func ask[T any](ctx context.Context, processes []*testbed.Worker, message any) ([]T, error) {
+	for _, process := range processes {
+		_ = process.Send(message) // receive notices when it has ended
+	}
+	return receive[T](ctx, processes)
+}
+
+// receive returns the next message of each process.
+func receive[T any](ctx context.Context, processes []*testbed.Worker) ([]T, error) {
+	messages := make([]T, len(processes))
+	for i, process := range processes {
+		if err := process.Receive(&messages[i]); err != nil {
+			return nil, cmp.Or(context.Cause(ctx), process.Wait(), err)
+		}
+	}
+	return messages, nil
+}

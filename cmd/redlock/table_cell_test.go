@@ -47,10 +47,12 @@ type cell struct {
 
 	lease        *redlock.Lease // of the process
 	rivalsLease  *redlock.Lease
+	readers      []*redlock.Lease // of further processes, which are like the rival
 	ticket       string
 	until        time.Time // the ticket or the finished job has the lock at least until then
 	fence        uint64    // the largest so far
-	releasesSoon bool      // the rival unlocks soon after the operation has begun
+	writersFence uint64    // the largest of those who were no readers
+	releasesSoon bool      // the other processes unlock soon after the operation has begun
 	changed      bool      // the nodes are b, c and d
 	said         string    // what the operation's error says
 
@@ -120,7 +122,9 @@ func (c *cell) operate(trouble func(*cell), at time.Duration) error {
 		close(struck)
 	})
 	if c.releasesSoon {
-		time.AfterFunc(waitTime/10, func() { _ = c.rivalsLease.Unlock(c.Context()) })
+		for _, lease := range c.othersLeases() {
+			time.AfterFunc(waitTime/10, func() { _ = lease.Unlock(c.Context()) })
+		}
 	}
 	err := c.op.do(c)
 	<-struck
@@ -135,6 +139,24 @@ func (c *cell) newHolder(fence uint64) {
 		c.Errorf("got the fence %d after %d", fence, c.fence)
 	}
 	c.fence = fence
+	c.writersFence = fence
+}
+
+// newReader checks that a reader has no smaller fence than the writers before.
+func (c *cell) newReader(fence uint64) {
+	c.Helper()
+	if fence == 0 || fence < c.writersFence {
+		c.Errorf("a reader has got the fence %d after %d", fence, c.writersFence)
+	}
+	c.fence = max(c.fence, fence)
+}
+
+// othersLeases returns the leases that other processes have got.
+func (c *cell) othersLeases() []*redlock.Lease {
+	if c.rivalsLease != nil {
+		return []*redlock.Lease{c.rivalsLease}
+	}
+	return c.readers
 }
 
 // checkBlame checks the error of an operation that a trouble has made fail. It must not claim that

@@ -38,6 +38,28 @@ func acquire(c *cell) error {
 	return c.got(c.locker().Semaphore(tableKey, 1).Acquire(c.within(waitTime)))
 }
 
+// gotToRead keeps the lease of the process, which is a reader.
+func (c *cell) gotToRead(lease *redlock.Lease, err error) error {
+	if err == nil {
+		c.lease = lease
+		c.newReader(lease.Fence())
+	}
+	return err
+}
+
+func rlock(c *cell) error    { return c.gotToRead(c.locker().RLock(c.within(waitTime), tableKey)) }
+func tryRLock(c *cell) error { return c.gotToRead(c.locker().TryRLock(c.Context(), tableKey)) }
+
+func rdo(c *cell) error {
+	return c.locker().RDo(c.within(waitTime), tableKey, func(_ context.Context, lease *redlock.Lease) error {
+		_ = c.gotToRead(lease, nil)
+		if _, err := c.rival.TryLock(c.Context(), tableKey); err == nil {
+			c.Error("a writer beside a reader")
+		}
+		return lease.Err()
+	})
+}
+
 // work is what a holder does: nobody else gets the lock meanwhile.
 func (c *cell) work(ctx context.Context) error {
 	c.lease = redlock.FromContext(ctx)
@@ -190,6 +212,8 @@ func redlockList(c *cell) error {
 	err := c.verb(&s, "list")
 	if err == nil && (len(s.Keys) != 1 || s.Keys[0].Key != tableKey) {
 		c.Errorf("got the locks %+v", s.Keys)
+	} else if err == nil && s.Keys[0].State == inspect.Held && s.Keys[0].Readers != len(c.readers) {
+		c.Errorf("got %+v, want %d readers", s.Keys[0], len(c.readers))
 	}
 	return err
 }

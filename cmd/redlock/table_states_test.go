@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"io"
 	"strings"
 	"time"
 
@@ -60,6 +61,37 @@ var (
 	rivalsBriefly = state{make: func(c *cell) {
 		c.lockAsRival()
 		c.releasesSoon = true
+	}}
+
+	// othersRead: two other processes have the lock as readers.
+	othersRead = state{
+		make:      (*cell).lockAsReaders,
+		meanwhile: (*cell).checkTaken,
+		end:       func(c *cell) { c.endLease(c.readers...) },
+	}
+
+	// othersReadBriefly: they release it while the operation waits.
+	othersReadBriefly = state{make: func(c *cell) {
+		c.lockAsReaders()
+		c.releasesSoon = true
+	}}
+
+	// allRead: the process has the lock as a reader, and so have two others.
+	allRead = state{
+		make: func(c *cell) {
+			c.lockAsReaders()
+			c.need(tryRLock(c))
+		},
+		meanwhile: (*cell).checkTaken,
+		end:       func(c *cell) { c.endLease(c.readers[0], c.readers[1], c.lease) },
+	}
+
+	// lastReader: the process has the lock as a reader, and the two others have left.
+	lastReader = state{make: func(c *cell) {
+		allRead.make(c)
+		for _, lease := range c.readers {
+			c.need(lease.Unlock(c.Context()))
+		}
 	}}
 
 	// lost: the process was paused for longer than its lease, and another one has the lock.
@@ -127,8 +159,10 @@ var (
 	// forced: the holder has lost the lock, and knows that before another one gets it.
 	forced = state{
 		meanwhile: func(c *cell) {
-			if c.rivalsLease != nil && c.rivalsLease.Err() == nil {
-				c.checkTaken()
+			for _, lease := range c.othersLeases() {
+				if lease.Err() == nil {
+					c.checkTaken()
+				}
 			}
 		},
 		end: func(c *cell) {
@@ -138,8 +172,10 @@ var (
 				}
 			}
 			time.Sleep(restartWait)
-			if c.rivalsLease != nil && !errors.Is(c.rivalsLease.Err(), redlock.ErrLost) {
-				c.Errorf("the lease after force: got %v", c.rivalsLease.Err())
+			for _, lease := range c.othersLeases() {
+				if !errors.Is(lease.Err(), redlock.ErrLost) {
+					c.Errorf("the lease after force: got %v", lease.Err())
+				}
 			}
 			c.checkFree()
 		},
@@ -159,6 +195,15 @@ func (c *cell) lockAsRival() {
 	c.rivalsLease, err = c.op.on.try(c.Context(), c.rival)
 	c.need(err)
 	c.newHolder(c.rivalsLease.Fence())
+}
+
+func (c *cell) lockAsReaders() {
+	for range 2 {
+		lease, err := c.newLocker(c.dial, io.Discard).TryRLock(c.Context(), tableKey)
+		c.need(err)
+		c.newReader(lease.Fence())
+		c.readers = append(c.readers, lease)
+	}
 }
 
 func (c *cell) makeTicket() {
@@ -194,14 +239,17 @@ func (c *cell) checkKept() {
 	}
 }
 
-// endLease checks that a lease outlasts its TTL and keeps others out, and unlocks it.
-func (c *cell) endLease(lease *redlock.Lease) {
+// endLease checks that leases outlast their TTL, and unlocks one after the other. Each keeps others
+// out until then.
+func (c *cell) endLease(leases ...*redlock.Lease) {
 	c.Helper()
 	time.Sleep(redlock.DefaultTTL)
-	if c.harm < outage || lease.Err() == nil {
-		c.need(lease.Err())
-		c.checkTaken()
-		c.need(lease.Unlock(c.Context()))
+	for _, lease := range leases {
+		if c.harm < outage || lease.Err() == nil {
+			c.need(lease.Err())
+			c.checkTaken()
+			c.need(lease.Unlock(c.Context()))
+		}
 	}
 	c.checkFree()
 }

@@ -30,6 +30,11 @@ func (f *lockFlags) lock(c *call) error {
 	if f.wait < 0 {
 		return errors.New("times must not be negative")
 	}
+	if waits := f.wait > 0 || !c.flags.Changed("wait"); waits {
+		if err := checkNotReading(c.args, false); err != nil {
+			return err
+		}
+	}
 	l, err := c.dial()
 	if err != nil {
 		return err

@@ -77,6 +77,7 @@ func (h *History) Check() Verdict {
 		run           func(*Result)
 	}{
 		{"exclusion", "never two holders of a key at a time", 1, h.exclusion},
+		{"readers", "readers held a key together, and never beside a writer", 0, h.readers},
 		{"fences", "every fence is larger than all before it", 1, h.fences},
 		{"updates", "the storage that checks fences lost no update", 0, h.updates},
 		{"notice", "a holder learned of its loss before others could have the key", 0, h.notice},
@@ -114,7 +115,7 @@ func (h *History) Check() Verdict {
 }
 
 // exclusion: a key has one holder at a time, by what clients believed, and a semaphore one for each
-// slot. A sample is a lease that followed one of another client.
+// slot. Readers count as one holder. A sample is a lease that followed one of another client.
 func (h *History) exclusion(r *Result) {
 	holding, last := map[string][]Attempt{}, map[string]int{} // by key: leases, and the last client
 	for _, a := range h.Attempts {
@@ -129,6 +130,9 @@ func (h *History) exclusion(r *Result) {
 			last[key] = a.Client
 			others := slices.DeleteFunc(holding[key], func(b Attempt) bool { return b.Held().Until <= held.From })
 			for _, b := range others {
+				if a.Shared && b.Shared {
+					continue
+				}
 				if b.Slot == a.Slot || len(others) >= min(a.limit(), b.limit()) {
 					r.bad(held.From, "client %d acquired %s at %s, while client %d held it until %s",
 						a.Client, key, seconds(held.From), b.Client, seconds(b.Held().Until))
@@ -143,10 +147,47 @@ func (h *History) exclusion(r *Result) {
 
 func (a *Attempt) limit() int { return max(1, a.Limit) }
 
-// fences: a lease has a larger fence than all before it of its key, or of its slot. One that had
-// expired when its client got it may be late, and only needs a fence of its own.
+// readers: readers share a key, and a writer is alone. A sample is the lease of a reader that began
+// while a reader of another process held the key. Readers of one process may share one grant, and
+// show nothing of the nodes.
+func (h *History) readers(r *Result) {
+	holding := map[string][]Attempt{} // by key
+	most := 0
+	for _, a := range h.Attempts {
+		held := a.Held()
+		if held.From == held.Until {
+			continue
+		}
+		for _, key := range a.Keys {
+			others := slices.DeleteFunc(holding[key], func(b Attempt) bool { return b.Held().Until <= held.From })
+			holding[key] = append(others, a)
+			if i := slices.IndexFunc(others, func(b Attempt) bool { return b.Shared != a.Shared }); i >= 0 {
+				r.bad(held.From, "%s acquired %s at %s, while %s held it until %s",
+					a.who(), key, seconds(held.From), others[i].who(), seconds(others[i].Held().Until))
+			} else if a.Shared && slices.ContainsFunc(others, func(b Attempt) bool { return b.Process != a.Process }) {
+				r.Samples++
+				most = max(most, len(others)+1)
+			}
+		}
+	}
+	r.Saw = fmt.Sprintf("%s beside one of another process, up to %d at a time", count(r.Samples, "reader"), most)
+}
+
+// who names the client of an attempt, and says if it is a reader.
+func (a *Attempt) who() string {
+	if a.Shared {
+		return fmt.Sprintf("client %d (a reader)", a.Client)
+	}
+	return fmt.Sprintf("client %d", a.Client)
+}
+
+// fences: a writer has a larger fence than all leases before it of its key, or of its slot. That of
+// a reader is at least as large as those of the writers before it. A lease that had expired when
+// its client got it may be late: then a writer only needs a fence of its own.
 func (h *History) fences(r *Result) {
-	largest, seen := map[string]Attempt{}, map[string]bool{} // by slot; slots with fences
+	// By slot, the leases with the largest fences.
+	ofAll, ofWriters := map[string]Attempt{}, map[string]Attempt{}
+	seen := map[string]bool{} // slots with the fences of writers
 	for _, a := range h.Attempts {
 		if a.Error != "" {
 			continue
@@ -155,38 +196,60 @@ func (h *History) fences(r *Result) {
 		late := held.From == held.Until
 		for _, key := range a.Keys {
 			if a.Fence == 0 {
-				r.bad(a.Returned, "client %d acquired %s at %s without a fence", a.Client, key, seconds(a.Returned))
+				r.bad(a.Returned, "%s acquired %s at %s without a fence", a.who(), key, seconds(a.Returned))
 			}
 			slot := fmt.Sprint(key, "/", a.Slot)
-			fence := fmt.Sprint(slot, " ", a.Fence)
-			last := largest[slot]
+			var last Attempt
+			var wrong bool
+			if a.Shared {
+				last = ofWriters[slot]
+				wrong = a.Fence < last.Fence && !late
+			} else {
+				fence := fmt.Sprint(slot, " ", a.Fence)
+				last = ofAll[slot]
+				wrong = seen[fence] || a.Fence <= last.Fence && !late
+				seen[fence] = true
+			}
 			if last.Fence > 0 {
 				r.Samples++
-				if seen[fence] || a.Fence < last.Fence && !late {
-					r.bad(a.Returned, "client %d acquired %s at %s with fence %d, after client %d with fence %d",
-						a.Client, key, seconds(a.Returned), a.Fence, last.Client, last.Fence)
-				}
 			}
-			if last.Fence == 0 || a.Fence > last.Fence && !late {
-				largest[slot] = a
+			if last.Fence > 0 && wrong {
+				r.bad(a.Returned, "%s acquired %s at %s with fence %d, after %s with fence %d",
+					a.who(), key, seconds(a.Returned), a.Fence, last.who(), last.Fence)
 			}
-			seen[fence] = true
+			if late && ofAll[slot].Fence > 0 {
+				continue
+			}
+			if a.Fence > ofAll[slot].Fence {
+				ofAll[slot] = a
+			}
+			if a.Fence > ofWriters[slot].Fence && !a.Shared {
+				ofWriters[slot] = a
+			}
 		}
 	}
 	r.Saw = count(r.Samples, "pair") + " of leases"
 }
 
-// updates: a counter that refuses small fences has counted every write.
+// updates: a counter that refuses small fences has counted every write, and has not changed between
+// two reads of a reader.
 func (h *History) updates(r *Result) {
-	refused := 0
+	refused, reads := 0, 0
 	for _, c := range h.Counters {
 		r.Samples += c.Writes
 		refused += c.Refused
 		if c.Lost > 0 {
 			r.bad(0, "%s lost %d of %d updates, although it checks fences", c.Key, c.Lost, c.Writes)
 		}
+		reads += c.Reads
+		if c.Changed > 0 {
+			r.bad(0, "%s changed while %d of %d readers read it, although it checks fences", c.Key, c.Changed, c.Reads)
+		}
 	}
 	r.Saw = fmt.Sprintf("%s, %d more refused as stale", count(r.Samples, "update"), refused)
+	if reads > 0 {
+		r.Saw += fmt.Sprintf("; %s saw no change", count(reads, "reader"))
+	}
 }
 
 // notice: a client that loses a lease learns of it before a node can drop the key. A process that

@@ -127,16 +127,69 @@ func TestCheck(t *testing.T) {
 	} {
 		h := good()
 		c.harm(h)
-		v := h.Check()
-		var got []string
-		for _, r := range v.Results {
-			if r.Outcome != Pass {
-				got = append(got, r.Name)
-			}
+		wantBroken(t, c.name, h, c.want)
+	}
+}
+
+// wantBroken checks that these checks fail, and no others.
+func wantBroken(t *testing.T, name string, h *History, want []string) {
+	t.Helper()
+	v := h.Check()
+	var got []string
+	for _, r := range v.Results {
+		if r.Outcome != Pass {
+			got = append(got, r.Name)
 		}
-		if !slices.Equal(got, c.want) || (v.Outcome == Pass) != (len(c.want) == 0) {
-			t.Errorf("%s: got %s, broken %q, want %q: %+v", c.name, v.Outcome, got, c.want, v.Results)
+	}
+	if !slices.Equal(got, want) || (v.Outcome == Pass) != (len(want) == 0) {
+		t.Errorf("%s: got %s, broken %q, want %q: %+v", name, v.Outcome, got, want, v.Results)
+	}
+}
+
+// Readers may overlap, and have fences in any order. Writers are alone, and their fences part those
+// of the readers before and after them.
+func TestReaders(t *testing.T) {
+	// The leases of one key, in their order.
+	type leases struct{ writer, first, second, next Attempt }
+	both := []string{"exclusion", "readers"}
+	for _, c := range []struct {
+		name string
+		harm func(*History, *leases)
+		want []string
+	}{
+		{"nothing is wrong", func(*History, *leases) {}, nil},
+		{"readers with one fence", func(_ *History, l *leases) { l.first.Fence = 10 }, nil},
+		{"a reader beside a writer", func(_ *History, l *leases) { l.first.Returned = 19 * ms }, both},
+		{"a writer beside the last reader", func(_ *History, l *leases) { l.next.Returned = 49 * ms }, both},
+		{"a writer beside the first reader, who stays longer", func(_ *History, l *leases) { l.first.Ended = 55 * ms }, both},
+		{"a reader below an earlier writer", func(_ *History, l *leases) { l.second.Fence = 9 }, []string{"fences"}},
+		{"the same of a lease that had expired", func(h *History, l *leases) {
+			late := l.second
+			late.Fence, late.Trusted, late.Ended = 9, 29*ms, 31*ms
+			h.Add(late)
+		}, nil},
+		{"a writer with the fence of a reader", func(_ *History, l *leases) { l.next.Fence = 12 }, []string{"fences"}},
+		{"a writer below the first reader", func(_ *History, l *leases) { l.next.Fence = 11 }, []string{"fences"}},
+		{"readers one after the other", func(_ *History, l *leases) { l.first.Ended = 30 * ms }, []string{"readers"}},
+		{"readers of one process only", func(_ *History, l *leases) { l.first.Process = 3 }, []string{"readers"}},
+		{"a change between two reads", func(h *History, _ *leases) { h.Counters[0].Changed = 1 }, []string{"updates"}},
+		{"a writer that waits long after the last reader", func(_ *History, l *leases) {
+			l.next = held(1, 13, 270*ms, 280*ms, "r")
+			l.next.Called = 45 * ms
+		}, []string{"recovery"}},
+	} {
+		h := good()
+		h.Need = map[string]int{"readers": 1}
+		l := leases{
+			writer: held(1, 10, 10*ms, 20*ms, "r"),
+			first:  held(2, 12, 20*ms, 40*ms, "r"),
+			second: held(3, 10, 30*ms, 50*ms, "r"),
+			next:   held(1, 13, 50*ms, 60*ms, "r"),
 		}
+		l.first.Shared, l.second.Shared = true, true
+		c.harm(h, &l)
+		h.Attempts = append(h.Attempts, l.writer, l.first, l.second, l.next)
+		wantBroken(t, c.name, h, c.want)
 	}
 }
 

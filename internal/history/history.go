@@ -47,11 +47,12 @@ func (h *History) Add(a Attempt) {
 type Attempt struct {
 	Client  int      `json:"client"`
 	Process int      `json:"process,omitempty"`
-	Keys    []string `json:"keys"`            // of a semaphore: its name
-	Limit   int      `json:"limit,omitempty"` // of a semaphore; 0 means 1
-	Slot    int      `json:"slot,omitempty"`  // that was acquired
-	Wait    bool     `json:"wait,omitempty"`  // the call waits while another client holds the key
-	Own     bool     `json:"own,omitempty"`   // no other client uses the key
+	Keys    []string `json:"keys"`             // of a semaphore: its name
+	Limit   int      `json:"limit,omitempty"`  // of a semaphore; 0 means 1
+	Slot    int      `json:"slot,omitempty"`   // that was acquired
+	Wait    bool     `json:"wait,omitempty"`   // the call waits while another client holds the key
+	Own     bool     `json:"own,omitempty"`    // no other client uses the key
+	Shared  bool     `json:"shared,omitempty"` // the call is one of a reader
 
 	Called   time.Duration `json:"called"`
 	Returned time.Duration `json:"returned"`
@@ -139,6 +140,10 @@ type Counter struct {
 	Writes  int    `json:"writes"`  // accepted writes
 	Lost    int    `json:"lost"`    // accepted writes, overwritten by a client that had not read them
 	Refused int    `json:"refused"` // accesses with a fence that was too small
+
+	// A reader reads the counter when its lease begins, and again when it ends.
+	Reads   int `json:"reads,omitempty"`   // readers whose two reads were both accepted
+	Changed int `json:"changed,omitempty"` // those of them that got two different values
 }
 
 // Span is the time from From up to, but not including, Until.

@@ -132,6 +132,39 @@ func TestInjectionsAreRecorded(t *testing.T) {
 	}
 }
 
+// A killed process is replaced if the preset says so. Its successor locks, and can be killed too.
+func TestKilledProcessIsReplaced(t *testing.T) {
+	cfg := small(t, "kill:client@300ms", "kill:client@2s")
+	cfg.Preset.Processes = [][]string{{"short"}}
+	cfg.Preset.Restart = 100 * ms
+	r, err := Run(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	kills := r.History.Faults
+	if len(kills) != 2 || len(r.History.Troubles) > 0 {
+		t.Fatalf("got faults %+v and troubles %q, want two kills", kills, r.History.Troubles)
+	}
+	if !slices.ContainsFunc(r.History.Attempts, func(a history.Attempt) bool { return a.Called > kills[0].Recovered }) {
+		t.Error("nobody has locked after the first kill")
+	}
+}
+
+// The other revisions take turns at every second process, and each needs one.
+func TestSeveralRevisions(t *testing.T) {
+	r := &run{Config: Config{Others: []Revision{{}, {Follows: true}}}}
+	for i, want := range []version{thisVersion, firstVersion, thisVersion, secondVersion, thisVersion, firstVersion} {
+		if got := r.version(i); got != want {
+			t.Errorf("process %d: got version %d, want %d", i+1, got, want)
+		}
+	}
+	cfg := small(t)
+	cfg.Others = r.Others
+	if _, err := Run(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "1 at most") {
+		t.Errorf("two revisions and two processes: got %v", err)
+	}
+}
+
 // A caller who has waited for more than a TTL when the run ends is in the history.
 func TestForgottenCaller(t *testing.T) {
 	nodes := redlocktest.Start(t, 1)

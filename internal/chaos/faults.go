@@ -69,7 +69,7 @@ func (r *run) inject(i testbed.Injection) {
 			r.history.Stalls = append(r.history.Stalls, history.Stall{Process: f.Process, Span: stall})
 		}
 		if i.Client != "" && i.Fault.Kind == testbed.Kill {
-			r.keysLeft = true // the process stays dead, and its keys expire
+			r.keysLeft = true // its keys expire
 		} else {
 			delete(r.hitWorkers, i.Client)
 		}

@@ -66,7 +66,9 @@ func (r *run) Change(ctx context.Context, nodes []int) error {
 		stop()
 		switch {
 		case m.Ready:
+			r.mu.Lock()
 			r.addrs = t.Next
+			r.mu.Unlock()
 			return nil
 		case ctx.Err() != nil:
 			return errors.New("the list of nodes was not changed in time")

@@ -21,6 +21,8 @@ type Preset struct {
 	Random    [][]string
 	Need      map[string]int // samples that checks need, as in history.History
 	Processes [][]string     // the clients of each process, by the names of their actions; nil: usual
+	Restart   time.Duration  // after which a killed process is replaced; 0: it stays dead
+	Shows     string         // what the preset is about, if mode Plain does not have that: "elections"
 }
 
 // usual is four processes that lock in all ways.
@@ -77,6 +79,7 @@ var Presets = []Preset{
 		Duration:  30 * time.Second,
 		Faults:    []string{"kill:holder@3s/18s", "pause:holder@8s+3s/9s", "kill:minority@11s+8s"},
 		Processes: [][]string{{"lead"}, {"lead"}, {"lead"}, {"free", "short"}},
+		Shows:     "elections",
 	},
 	{
 		Name: "clocks", About: "Clocks of nodes run fast, and step forward and back. It needs process nodes and a C compiler.",
@@ -104,6 +107,7 @@ var Presets = []Preset{
 		Name: "demo", About: "What redlock demo shows: a minority is killed, then one node more.", Duration: 15 * time.Second,
 		Faults: []string{"kill:minority@2500ms+7s", "kill:1@5s+4500ms"}, Need: map[string]int{"notice": 1, "outage": 1},
 		Processes: [][]string{{"turn"}, {"turn"}, {"turn", "free"}, {"lead"}},
+		Shows:     "elections",
 	},
 }
 

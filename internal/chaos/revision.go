@@ -13,7 +13,15 @@ import (
 //go:embed revision.sh
 var buildRevision string
 
-// Build returns the program redlock of another revision, for Config.Other. The working directory
+// Revision is another revision of this project, whose workers take part in a run.
+type Revision struct {
+	Worker func() *exec.Cmd // as Config.Worker
+	// Follows says that it follows the list of nodes: see [Follows]. Then its workers do all that
+	// those of ebae553 do, and have the same promises as those of this revision.
+	Follows bool
+}
+
+// Build returns the program redlock of another revision, for a [Revision]. The working directory
 // must be in a checkout of this project, with the revision in its repository: not in a shallow
 // clone.
 func Build(ctx context.Context, revision string) (program string, err error) {
@@ -28,7 +36,7 @@ func Build(ctx context.Context, revision string) (program string, err error) {
 	return strings.TrimSpace(string(out)), err
 }
 
-// Follows reports whether a revision is ebae553 or a later one, for Config.OtherFollows. The
+// Follows reports whether a revision is ebae553 or a later one, for a [Revision]. The
 // working directory must be as for [Build].
 func Follows(ctx context.Context, revision string) bool {
 	return exec.CommandContext(ctx, "git", "merge-base", "--is-ancestor", "--end-of-options", "ebae553", revision).Run() == nil

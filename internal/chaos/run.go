@@ -43,11 +43,8 @@ type Config struct {
 	Plain bool          // locks without fences
 
 	Worker func() *exec.Cmd // makes the command that runs Work on its standard input and output
-	// Other is the same of another revision, which every second process runs; nil: none does.
-	Other func() *exec.Cmd
-	// OtherFollows says that the other revision follows the list of nodes: see [Follows]. Then its
-	// workers do all that those of this revision do, and have the same promises.
-	OtherFollows bool
+	// Others are other revisions. Every second process runs one of them, by turns.
+	Others []Revision
 
 	Dir     string      // where the files of the run go; "": there are none
 	Command string      // that repeats the run, for the report
@@ -69,7 +66,7 @@ type Sample struct {
 	Point
 	Length time.Duration  `json:"length"`
 	Nodes  []string       `json:"nodes"` // the state of each
-	Held   map[string]int `json:"held"`  // shared keys, and the clients that hold them
+	Held   map[string]int `json:"held"`  // shared keys, and a client that holds each
 }
 
 const (
@@ -86,22 +83,25 @@ type run struct {
 	shared  time.Duration // the same by sharedClock
 	prefix  string        // of every key
 	nodes   *testbed.Bed
-	addrs   []string // of the deployment's nodes, for new clients and operators
-	workers []*testbed.Worker
 	working sync.WaitGroup // done when the workers have ended
 	history *history.History
 
 	operator atomic.Pointer[testbed.Worker] // who changes the list of nodes now; nil: nobody
 
-	mu           sync.Mutex // guards the fields below, and serializes Notify
+	mu           sync.Mutex        // guards the fields below, and serializes Notify
+	addrs        []string          // of the deployment's nodes, for new clients and operators
+	tasks        []task            // of the workers
+	workers      []*testbed.Worker // a killed one may be replaced
 	faults       map[string]history.Fault
-	holding      map[int]history.Attempt // by client
-	recent       []history.Attempt       // that ended since the last sample
-	hitWorkers   map[string]bool         // workers that are dead, or have a fault
-	sampled      time.Duration           // when the last sample was
-	keysLeft     bool                    // a worker has left keys, which expire
-	endingFaults int                     // faults that are there and shall end before the run does
-	end          time.Duration           // of the run: later if such a fault has ended late
+	holding      map[lease]history.Attempt
+	recent       []history.Attempt        // that ended since the last sample
+	hitWorkers   map[string]bool          // workers that are dead, or have a fault
+	sampled      time.Duration            // when the last sample was
+	keysLeft     bool                     // a worker has left keys, which expire
+	endingFaults int                      // faults that are there and shall end before the run does
+	stopping     chan struct{}            // closed when the workers are told to stop
+	starting     map[*testbed.Worker]bool // workers that replace killed ones, and are not ready
+	end          time.Duration            // of the run: later if such a fault has ended late
 }
 
 // Run plays a run and reports what was found. When ctx ends, it undoes the faults, stops the
@@ -109,15 +109,13 @@ type run struct {
 func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	r := &run{
 		Config: cfg, prefix: fmt.Sprintf("chaos/%08x/", rand.Uint32()), // two runs may use the same nodes
-		faults: map[string]history.Fault{}, holding: map[int]history.Attempt{}, hitWorkers: map[string]bool{},
+		faults: map[string]history.Fault{}, holding: map[lease]history.Attempt{}, hitWorkers: map[string]bool{},
+		stopping: make(chan struct{}), starting: map[*testbed.Worker]bool{},
 	}
 	r.start, r.shared = time.Now(), sharedClock()
 	r.complete()
-	if r.Plain && slices.ContainsFunc(r.Faults, func(f testbed.Fault) bool { return f.Kind == testbed.Nodes && f.Start > 0 }) {
-		return nil, errors.New("in mode plain, nodes have no list that could change")
-	}
-	if r.Plain && slices.ContainsFunc(r.Preset.Processes, func(actions []string) bool { return slices.Equal(actions, []string{"lead"}) }) {
-		return nil, fmt.Errorf("preset %s has elections, and mode plain has none", r.Preset.Name)
+	if err := r.refuse(); err != nil {
+		return nil, err
 	}
 	if r.nodes, err = r.open(ctx); err != nil {
 		return nil, err
@@ -143,8 +141,7 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	if err := r.startWorkers(ctx, storage.Addr()); err != nil {
 		return nil, err
 	}
-	defer testbed.KillWorkers(r.workers)
-	r.say("%d processes lock for %v; planned faults: %d", len(r.workers), r.Duration, len(plan))
+	r.say("%d processes lock for %v; planned faults: %d", len(r.tasks), r.Duration, len(plan))
 	r.mu.Lock()
 	r.recent, r.sampled = nil, r.now() // the first sample begins here
 	r.end = r.sampled + r.Duration
@@ -166,9 +163,7 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 		r.mu.Unlock()
 	}
 	r.say("clients stop, and faults end")
-	for _, w := range r.workers {
-		w.Stop(testbed.WorkerTimeout)
-	}
+	r.stopWorkers()
 	time.Sleep(100 * time.Millisecond) // clients unlock while faults are there
 	heal()
 	background.Wait()
@@ -207,6 +202,23 @@ func (r *run) complete() {
 	if r.Preset.Processes == nil {
 		r.Preset.Processes = usual
 	}
+}
+
+// refuse returns why the run is not possible, or nil.
+func (r *run) refuse() error {
+	if most := len(r.Preset.Processes) / 2; len(r.Others) > most {
+		return fmt.Errorf("every second of %d processes runs another revision: that is %d at most", len(r.Preset.Processes), most)
+	}
+	if !r.Plain {
+		return nil
+	}
+	if slices.ContainsFunc(r.Faults, func(f testbed.Fault) bool { return f.Kind == testbed.Nodes && f.Start > 0 }) {
+		return errors.New("in mode plain, nodes have no list that could change")
+	}
+	if r.Preset.Shows != "" {
+		return fmt.Errorf("preset %s has %s, and mode plain has none", r.Preset.Name, r.Preset.Shows)
+	}
+	return nil
 }
 
 // wait is for how long a node grants nothing after it may have lost its data.
@@ -270,13 +282,13 @@ func (r *run) sample() (over bool) {
 	for n := range r.nodes.Nodes() {
 		s.Nodes = append(s.Nodes, state(faults, n+1, now).Name)
 	}
-	for client, a := range r.holding {
+	for _, a := range r.holding {
 		for _, key := range a.Keys {
 			if a.Limit > 0 {
 				key += fmt.Sprint("/", a.Slot)
 			}
 			if !a.Own {
-				s.Held[key] = client
+				s.Held[key] = a.Client
 			}
 		}
 	}

@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"os/exec"
 	"slices"
+	"time"
 
+	"github.com/quorumlock/quorumlock/internal/history"
 	"github.com/quorumlock/quorumlock/internal/testbed"
 )
 
@@ -21,7 +23,7 @@ func (r *run) task() task {
 
 // startWorkers returns when all workers are ready.
 func (r *run) startWorkers(ctx context.Context, storage string) (err error) {
-	client, tasks := 1, []task{}
+	client := 1
 	for i, clients := range r.Preset.Processes {
 		t := r.task()
 		t.Process, t.FirstClient, t.Storage = i+1, client, storage
@@ -30,31 +32,106 @@ func (r *run) startWorkers(ctx context.Context, storage string) (err error) {
 			return r.Plain && actions[name].fenced || actions[name].since > r.version(i)
 		})
 		client += len(t.Clients)
-		tasks = append(tasks, t)
+		r.tasks = append(r.tasks, t)
 	}
-	r.workers, err = testbed.StartWorkers(ctx, tasks, func(i int) *exec.Cmd {
-		if r.isOther(i) {
-			return r.Other()
-		}
-		return r.Worker()
-	}, func(i int, w *testbed.Worker) {
-		r.working.Go(func() { r.listen(w, i+1) })
+	workers, err := testbed.StartWorkers(ctx, r.tasks, r.command, func(i int, w *testbed.Worker) {
+		r.working.Go(func() {
+			for w != nil {
+				r.listen(w, i+1)
+				w = r.replace(i)
+			}
+		})
 	})
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.workers = workers
+	if err != nil {
+		close(r.stopping)
+	}
 	return err
 }
 
-// isOther reports whether worker i, from 0, is of the other revision.
-func (r *run) isOther(i int) bool { return r.Other != nil && i%2 == 1 }
+// stopWorkers tells all workers to stop. One that is not ready may not listen yet, and is killed.
+func (r *run) stopWorkers() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	close(r.stopping)
+	for _, w := range r.workers {
+		if r.starting[w] {
+			_ = w.Kill() // it may have ended by itself
+			r.keysLeft = true
+		}
+		w.Stop(testbed.WorkerTimeout)
+	}
+}
 
-// version returns what worker i, from 0, can do.
+// other returns the revision of worker i, from 0; nil if that is this one.
+func (r *run) other(i int) *Revision {
+	if len(r.Others) == 0 || i%2 == 0 {
+		return nil
+	}
+	return &r.Others[i/2%len(r.Others)]
+}
+
+// command returns the command of worker i.
+func (r *run) command(i int) *exec.Cmd {
+	if other := r.other(i); other != nil {
+		return other.Worker()
+	}
+	return r.Worker()
+}
+
+// version returns what worker i can do.
 func (r *run) version(i int) version {
-	switch {
-	case !r.isOther(i):
+	switch other := r.other(i); {
+	case other == nil:
 		return thisVersion
-	case r.OtherFollows:
+	case other.Follows:
 		return secondVersion
 	}
 	return firstVersion
+}
+
+// replace starts a successor for worker i, which has ended, if a fault has killed it and the preset
+// says so. Otherwise it returns nil.
+func (r *run) replace(i int) *testbed.Worker {
+	if r.Preset.Restart == 0 {
+		return nil
+	}
+	select {
+	case <-r.stopping:
+	case <-time.After(r.Preset.Restart):
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	select {
+	case <-r.stopping:
+		return nil
+	default:
+	}
+	name := processName(i + 1)
+	if !r.hitWorkers[name] { // it has failed by itself
+		return nil
+	}
+	r.tasks[i].Seed++ // so that its clients do not repeat themselves
+	r.tasks[i].Addrs = r.addrs
+	w, err := testbed.StartWorker(name, r.command(i), r.tasks[i])
+	if err != nil {
+		r.history.Troubles = append(r.history.Troubles, err.Error())
+		return nil
+	}
+	r.workers[i] = w
+	r.starting[w] = true
+	return w
+}
+
+// started notes that the successor of a killed worker is ready. From now on, faults may hit it.
+func (r *run) started(w *testbed.Worker) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	delete(r.starting, w)
+	delete(r.hitWorkers, w.Name)
+	r.Notify(Event{At: r.now(), Text: w.Name + " runs again"})
 }
 
 func processName(number int) string { return fmt.Sprintf("process %d", number) }
@@ -63,6 +140,9 @@ func processName(number int) string { return fmt.Sprintf("process %d", number) }
 // held their leases until then.
 func (r *run) listen(w *testbed.Worker, process int) {
 	for m := (message{}); w.Receive(&m) == nil; m = (message{}) {
+		if m.Ready {
+			r.started(w)
+		}
 		r.take(m)
 	}
 	err := w.Wait()
@@ -76,10 +156,18 @@ func (r *run) listen(w *testbed.Worker, process int) {
 		if a.Process == process {
 			a.Ended = r.now()
 			r.history.Add(a)
-			delete(r.holding, a.Client)
+			delete(r.holding, leaseOf(a))
 		}
 	}
 }
+
+// lease names what a client holds. A client has one lease of a key at a time.
+type lease struct {
+	client int
+	key    string
+}
+
+func leaseOf(a history.Attempt) lease { return lease{a.Client, a.Keys[0]} }
 
 // take records what a worker has sent, or a stall of this process.
 func (r *run) take(m message) {
@@ -94,12 +182,12 @@ func (r *run) take(m message) {
 	}
 	a := *m.Attempt
 	if a.Error == "" && a.Ended == 0 {
-		before := r.holding[a.Client]
-		if r.holding[a.Client] = a; before.Owner == a.Owner { // it was extended
+		before := r.holding[leaseOf(a)]
+		if r.holding[leaseOf(a)] = a; before.Owner == a.Owner { // it was extended
 			return
 		}
 	} else {
-		delete(r.holding, a.Client)
+		delete(r.holding, leaseOf(a))
 		r.recent = append(r.recent, a)
 		r.history.Add(a)
 	}

@@ -264,6 +264,7 @@ func (w *world) change(ctx context.Context, r *rand.Rand) error {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		w.given = next
+		w.listTTL = settings.MaxTTL
 	}
 	return err
 }

@@ -20,16 +20,19 @@ const (
 	patient = 5 * time.Second
 )
 
-// rush lets all processes want one key again and again, on healthy nodes, beside one that is 250 ms
-// away. That one may want many other keys as well. The machine on which all of them run may have
-// been paused before.
+// rush lets all processes want one key again and again, on healthy nodes, beside one that is up to
+// 250 ms away. That one may want many other keys as well. The machine on which all of them run may
+// have been paused before.
 func (w *world) rush(r *rand.Rand) {
 	if w.plain { // callers poll
 		return
 	}
 	away := w.open(len(w.processes)+1, redlock.Config{TTL: w.maxTTL, MaxTTL: w.maxTTL, NodeTimeout: time.Second}, r)
+	// Its round must fit into the window of a lease, whose TTL is the list's MaxTTL at most. The round
+	// may take four round trips: grant and confirmation (R2) each wait for an exchange under way.
+	trip := min(250*time.Millisecond, w.listTTL/8)
 	for _, link := range away.links {
-		link.Slow(125*time.Millisecond, 250*time.Millisecond)
+		link.Slow(trip/2, trip)
 	}
 	defer away.close()
 	processes := []*process{away}

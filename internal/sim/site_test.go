@@ -29,8 +29,7 @@ var maxTTLs = []time.Duration{time.Second, 3 * time.Second, 9 * time.Second}
 // those of the list.
 type site struct {
 	*world
-	r       *rand.Rand // of the operator's goroutine, to which the fields up to the next gap belong
-	listTTL time.Duration
+	r       *rand.Rand     // of the operator's goroutine, to which the fields up to the next gap belong
 	durable bool           // all nodes have the mark, and write their files
 	stopped []*memory.Node // servers that do not run
 	dead    []*process     // processes whose machine has failed

@@ -67,6 +67,8 @@ type world struct {
 	// given are the nodes whose addresses a new process gets: those of the last change.
 	given []*memory.Node // guarded by mu
 	begun []*memory.Node // the same when the storm began
+	// listTTL is the MaxTTL of the list, by the last change.
+	listTTL time.Duration // guarded by mu
 }
 
 // newWorld draws a world. Call it inside of a bubble.
@@ -88,6 +90,7 @@ func newWorld(t *testing.T, seed uint64) *world {
 		w.nodes = append(w.nodes, n)
 	}
 	w.given = w.nodes[:members]
+	w.listTTL = w.maxTTL
 	w.history.Nodes, w.history.Plain = len(w.nodes), w.plain
 	w.history.Drift = time.Duration(drift * float64(w.maxTTL))
 	w.history.Recovery = w.maxTTL + 2*timeout

@@ -15,6 +15,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/alicebob/miniredis/v2"
+	"github.com/redis/go-redis/v9"
 	"go.uber.org/goleak"
 
 	"github.com/quorumlock/quorumlock/internal/history"
@@ -44,7 +46,7 @@ func small(t *testing.T, faults ...string) Config {
 	t.Helper()
 	cfg := Config{
 		Preset: Preset{Name: "test", About: "A small run.", Faults: faults, Duration: 3 * time.Second,
-			Processes: [][]string{{"short", "long", "free", "keep", "set", "slot", "lead"}, {"short", "long", "free", "set", "slot", "lead", "ticket", "any"}}},
+			Processes: [][]string{{"short", "long", "free", "keep", "set", "slot", "lead", "read"}, {"short", "long", "free", "set", "slot", "lead", "ticket", "any", "read-long"}}},
 		Nodes: testbed.Spec{Kind: testbed.Embedded, Nodes: 3}, TTL: 500 * ms, Seed: 1,
 		Worker:  func() *exec.Cmd { return exec.Command(os.Args[0], "worker") },
 		Command: "redlock chaos test", Notify: func(Event) {},
@@ -147,6 +149,40 @@ func TestKilledProcessIsReplaced(t *testing.T) {
 	}
 	if !slices.ContainsFunc(r.History.Attempts, func(a history.Attempt) bool { return a.Called > kills[0].Recovered }) {
 		t.Error("nobody has locked after the first kill")
+	}
+}
+
+// A holder that is killed is a reader if there is one, and otherwise a writer.
+func TestReadersAreKilledFirst(t *testing.T) {
+	writer := history.Attempt{Client: 1, Process: 1, Keys: []string{"long-1"}}
+	reader := history.Attempt{Client: 2, Process: 2, Keys: []string{"long-2"}, Shared: true}
+	for range 20 { // the processes are tried in random order
+		r := &run{workers: []*testbed.Worker{{Name: "writes"}, {Name: "reads"}, {Name: "holds nothing"}}, hitWorkers: map[string]bool{}}
+		r.holding = map[lease]history.Attempt{leaseOf(writer): writer, leaseOf(reader): reader}
+		var got []string
+		kill := testbed.Fault{Kind: testbed.Kill, Target: "holder"}
+		for w := r.Find(kill); w != nil; w = r.Find(kill) {
+			got = append(got, w.Name)
+		}
+		if want := []string{"reads", "writes"}; !slices.Equal(got, want) {
+			t.Fatalf("got %q, want %q", got, want)
+		}
+	}
+}
+
+// The storage tells of a counter that has changed between two reads that it accepted. It refuses
+// the second read after a later writer.
+func TestReaderSeesChange(t *testing.T) {
+	storage := miniredis.RunT(t)
+	c := &client{worker: &worker{storage: redis.NewClient(&redis.Options{Addr: storage.Addr()})}}
+	defer c.storage.Close()
+	reader := history.Attempt{Keys: []string{"k"}, Fence: 5, Shared: true}
+	c.read(reader, func() {})
+	c.read(reader, func() { storage.HSet(counterOf(reader), "value", "1", "writes", "1") })
+	c.read(reader, func() { c.update(history.Attempt{Keys: reader.Keys, Fence: 6}, func() {}) })
+	want := []history.Counter{{Key: "k/0", Fenced: true, Writes: 2, Refused: 1, Reads: 2, Changed: 1}}
+	if got := counters(storage); !slices.Equal(got, want) {
+		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
 

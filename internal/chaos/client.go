@@ -65,6 +65,14 @@ var actions = map[string]action{
 	"slot": {fenced: true, do: func(c *client, ctx context.Context) {
 		c.share(ctx, c.draw(workload.Acquire), c.lockTimeout(), c.upTo(400*time.Millisecond))
 	}},
+	// A reader of the keys of short.
+	"read": {since: thisVersion, fenced: true, do: func(c *client, ctx context.Context) {
+		c.share(ctx, c.draw(workload.DrawReader(c.random)), c.lockTimeout(), c.upTo(30*time.Millisecond))
+	}},
+	// A reader of the keys of long, for up to two TTLs.
+	"read-long": {since: thisVersion, fenced: true, do: func(c *client, ctx context.Context) {
+		c.share(ctx, c.long(workload.RLock), c.lockTimeout(), c.upTo(2*c.TTL))
+	}},
 	// All ways to lock, by turns.
 	"any": {since: thisVersion, do: func(c *client, ctx context.Context) {
 		way := workload.Draw(c.random, c.Plain)
@@ -162,7 +170,11 @@ func (c *client) share(ctx context.Context, call workload.Call, timeout, hold ti
 	waiting, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	call.Use = func(h *workload.Holding) {
-		c.update(h.Attempt, func() { h.Hold(ctx, hold) })
+		work := c.update
+		if call.Way.Shared {
+			work = c.read
+		}
+		work(h.Attempt, func() { h.Hold(ctx, hold) })
 	}
 	if err := c.caller(ctx).Lock(waiting, call); errors.Is(err, workload.ErrTicketLeft) {
 		_ = c.pipe.Send(message{Left: true})

@@ -16,25 +16,56 @@ import (
 
 // This file is how a run chooses the process that a fault hits, and records its faults.
 
-// Find returns the operator, or a process of clients: one that holds a shared key for long, if it
-// has to hold a lock. Workers of the first version cannot be slow.
+// Find returns the operator, or a process of clients: the one that the fault fits best. Workers of
+// the first version cannot be slow.
 func (r *run) Find(fault testbed.Fault) *testbed.Worker {
 	if fault.Target == "operator" {
 		return r.operator.Load()
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	var found *testbed.Worker
+	best := unfit
 	for _, i := range rand.Perm(len(r.workers)) {
-		fits := fault.Target != "holder"
-		for _, a := range r.holding {
-			fits = fits || a.Process == i+1 && (strings.HasPrefix(a.Keys[0], "long") || a.Keys[0] == "leader")
+		w := r.workers[i]
+		if r.hitWorkers[w.Name] || fault.Kind == testbed.Slow && r.version(i) == firstVersion {
+			continue
 		}
-		if w := r.workers[i]; fits && !r.hitWorkers[w.Name] && (fault.Kind != testbed.Slow || r.version(i) > firstVersion) {
-			r.hitWorkers[w.Name] = true
-			return w
+		if fit := r.fit(fault, i+1); fit > best {
+			found, best = w, fit
 		}
 	}
-	return nil
+	if found != nil {
+		r.hitWorkers[found.Name] = true
+	}
+	return found
+}
+
+// How well a fault fits a process.
+const (
+	unfit = iota
+	fits
+	fitsBest
+)
+
+// fit returns how well a fault fits a process. A holder is one that holds a shared key for long. If
+// it is killed, a reader is best: the other readers go on while its time runs out. Callers hold mu.
+func (r *run) fit(fault testbed.Fault, process int) int {
+	if fault.Target != "holder" {
+		return fits
+	}
+	fit := unfit
+	for _, a := range r.holding {
+		forLong := strings.HasPrefix(a.Keys[0], "long") || a.Keys[0] == "leader"
+		if a.Process != process || !forLong {
+			continue
+		}
+		if a.Shared && fault.Kind == testbed.Kill {
+			return fitsBest
+		}
+		fit = fits
+	}
+	return fit
 }
 
 // inject records what has become of an injection, and tells of it.

@@ -217,6 +217,9 @@ func (r *Report) holders() (rows []report.Row) {
 			if a.Limit > 0 {
 				key += fmt.Sprint("/", a.Slot)
 			}
+			if a.Shared { // readers overlap: those of each process have a row
+				key += fmt.Sprint(" read by ", a.Process)
+			}
 			spans[key] = append(spans[key], report.Span{From: held.From.Seconds(), To: held.Until.Seconds(), Kind: process,
 				Title: fmt.Sprintf("client %d, fence %d", a.Client, a.Fence)})
 		}

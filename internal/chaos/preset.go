@@ -25,8 +25,14 @@ type Preset struct {
 	Shows     string         // what the preset is about, if mode Plain does not have that: "elections"
 }
 
-// usual is four processes that lock in all ways.
-var usual = slices.Repeat([][]string{{"short", "short", "long", "free", "keep", "set", "slot", "lead", "ticket", "any"}}, 4)
+// allWays is a process that locks in all ways.
+var allWays = []string{"short", "short", "long", "free", "keep", "set", "slot", "lead", "ticket", "any"}
+
+// usual is four of them.
+var usual = slices.Repeat([][]string{allWays}, 4)
+
+// reading is a process of readers.
+var reading = []string{"read", "read", "read-long", "read-long", "free"}
 
 // Presets are all presets. Their times fit the TTL of 2 s.
 var Presets = []Preset{
@@ -82,6 +88,17 @@ var Presets = []Preset{
 		Shows:     "elections",
 	},
 	{
+		Name: "readers", About: "Readers and writers share keys. Nodes are killed, and so are processes while they read.",
+		Duration: 30 * time.Second,
+		Faults:   []string{"kill:holder@3s/7s", "kill:client@12s/29s", "pause:holder@7s+3s/23s"},
+		Random:   [][]string{{"kill:minority@0s+3s", "kill:minority@0s+3s", "kill:1:empty@0s+500ms", "kill:majority@0s+2s"}},
+		Need:     map[string]int{"readers": 10},
+		// Every second process only writes, so that it may be of another revision.
+		Processes: [][]string{reading, {"short", "long", "free"}, reading, {"short", "free"}, append(slices.Clone(reading), "any")},
+		Restart:   time.Second,
+		Shows:     "readers",
+	},
+	{
 		Name: "clocks", About: "Clocks of nodes run fast, and step forward and back. It needs process nodes and a C compiler.",
 		Duration: 35 * time.Second,
 		Faults:   []string{"clock-rate:all:1.08@3s+5s/30s", "clock-step:1:1500ms@12s+2s/30s", "clock-step:1:-1500ms@20s+2s/30s"},
@@ -94,14 +111,17 @@ var Presets = []Preset{
 			"pause:minority@0s+3s", "pause:majority@0s+2500ms", "flush:1@0s", "cut:minority@0s+3s", "black-hole:minority@0s+3s",
 			"drop-replies:minority@0s+3s", "drop-replies:majority@0s+1500ms", "slow:minority:60ms@0s+3s", "slow:all:15ms@0s+3s",
 		}, {"pause:holder@0s+3s", "pause:client@0s+300ms", "slow:client:100ms@0s+5s"}},
-		Processes: append(slices.Clone(usual), []string{"long", "free", "keep", "burst"}),
+		Processes: [][]string{
+			allWays, allWays, append(slices.Clone(allWays), "read", "read-long"), allWays,
+			{"long", "free", "keep", "burst", "read", "read-long"},
+		},
 	},
 	{
 		Name: "new-nodes", About: "While clients lock, 3 nodes become 5, one is replaced, then all, and 5 become 3. Nodes and operators are killed meanwhile.",
 		Duration:  50 * time.Second,
 		Faults:    []string{"nodes:1-3@0s", "nodes:1-5@3s", "nodes:2-6@15s", "nodes:7-11@27s", "nodes:9-11@39s"},
 		Random:    [][]string{{"kill:1@0s+1s", "kill:1:empty@0s+500ms", "pause:1@0s+2s"}, {"kill:operator@0s", "pause:holder@0s+3s"}},
-		Processes: slices.Repeat([][]string{{"short", "free", "keep", "slot", "ticket"}, {"long", "free", "set", "lead"}}, 3),
+		Processes: slices.Repeat([][]string{{"short", "free", "keep", "slot", "ticket", "read", "read-long"}, {"long", "free", "set", "lead"}}, 3),
 	},
 	{
 		Name: "demo", About: "What redlock demo shows: a minority is killed, then one node more.", Duration: 15 * time.Second,

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/internal/workload"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -49,6 +51,9 @@ func (p *process) caller(id int, r *rand.Rand) *workload.Client {
 // lock makes one call of those that lock.
 func (c *client) lock(ctx context.Context, p *process) {
 	way := workload.Draw(c.r, c.plain)
+	if c.reads && c.r.IntN(2) == 0 {
+		way = workload.DrawReader(c.r)
+	}
 	if c.elects {
 		way = workload.Elect
 	}
@@ -84,6 +89,10 @@ func (c *client) lock(ctx context.Context, p *process) {
 		switch end := c.r.IntN(8); {
 		case c.plain || end > 1:
 			h.Unlock()
+		case way.Shared:
+			if ticket, err := h.Lease.Detach(context.Background()); err == nil || h.Lease.Err() == nil {
+				c.broken("Detach of a reader fails and unlocks: got %q, %v", ticket, err)
+			}
 		case end == 0:
 			c.passOn(p, call, h.Lease)
 		default:
@@ -153,7 +162,7 @@ func (c *client) majority(lease *redlock.Lease) {
 	for _, key := range strings.Split(lease.Key(), ",") {
 		holders := 0
 		for _, n := range c.nodes {
-			if owner, err := n.Get(key); err == nil && owner == lease.Owner() {
+			if holds(n, key, lease.Owner()) {
 				holders++
 			}
 		}
@@ -162,6 +171,19 @@ func (c *client) majority(lease *redlock.Lease) {
 				holders, len(c.nodes), key, lease.Left())
 		}
 	}
+}
+
+// readersPrefix begins the name of the set that has the readers of a key (R11).
+const readersPrefix = "quorumlock:readers:"
+
+// holds reports whether a node keeps a key for owner, alone or as one of its readers.
+func holds(n *memory.Node, key, owner string) bool {
+	value, _ := n.Get(key)
+	if value != protocol.AllReaders {
+		return value == owner
+	}
+	deadlines, _ := n.SortedSet(readersPrefix + key)
+	return int64(deadlines[owner]) > n.Now().UnixMicro()
 }
 
 // extended checks what Extend has returned.

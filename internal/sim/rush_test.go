@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/workload"
@@ -100,7 +101,59 @@ func (w *world) rush(r *rand.Rand) {
 		}
 	}
 	all.Wait()
+	w.crowd(r, processes)
 	time.Sleep(settled)
+}
+
+// crowd lets eager readers of all processes but the first, which is far away, hold one key without
+// a gap. A writer of any process gets it all the same, and the readers go on afterwards.
+func (w *world) crowd(r *rand.Rand, processes []*process) {
+	const hold = 200 * time.Millisecond
+	near := processes[1:]
+	ctx, stop := context.WithCancel(context.Background())
+	var readers sync.WaitGroup
+	defer readers.Wait()
+	defer stop()
+	var reading atomic.Int64
+	read := workload.Call{Way: workload.RLock, Keys: []string{"crowd"}, Release: unlockAndWait}
+	read.Use = func(h *workload.Holding) {
+		reading.Add(1)
+		defer reading.Add(-1)
+		h.Keep(context.Background(), hold)
+	}
+	for i := range 4 {
+		p := near[i%len(near)]
+		readers.Go(func() {
+			time.Sleep(time.Duration(i) * hold / 4)
+			for ctx.Err() == nil {
+				if err := p.caller(0, nil).Lock(ctx, read); err != nil && ctx.Err() == nil {
+					w.broken("a reader of process %d failed on healthy nodes: %v", p.id, err)
+					return
+				}
+			}
+		})
+	}
+	time.Sleep(hold + upTo(r, hold))
+
+	// A writer subscribes and joins the queues, waits for the readers that there are, and comes.
+	// That takes some round trips, each of which may wait for an exchange under way.
+	writer := pick(r, processes...)
+	limit := hold + 100*time.Millisecond
+	if writer == processes[0] {
+		limit += 2 * prompt
+	}
+	limited, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	write := workload.Call{Way: workload.Lock, Keys: read.Keys, Release: unlockAndWait}
+	if err := writer.caller(0, nil).Lock(limited, write); err != nil {
+		w.broken("eager readers starve no writer: process %d waited for %v: %v", writer.id, limit, err)
+	}
+	for end := time.Now().Add(hold); reading.Load() < 4; time.Sleep(10 * time.Millisecond) {
+		if time.Now().After(end) {
+			w.broken("readers go on together after a writer: %d of 4 hold the key", reading.Load())
+			return
+		}
+	}
 }
 
 // unlockAndWait releases a lease, and waits until the nodes have answered.

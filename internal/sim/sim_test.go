@@ -67,8 +67,8 @@ func TestSim(t *testing.T) {
 		}
 	}
 	took := time.Since(began)
-	t.Logf("%d worlds from seed %d, %.1f simulated hours in %v: %d locks, %d refusals, %d lost leases, %d faults, %d leases ended by force, %d changes of the nodes, %d promises broken",
-		*seeds, *seed, total.simulated.Hours(), took.Round(time.Second/10), total.locks, total.refusals, total.lost, total.faults, total.forced, total.changes, len(total.problems))
+	t.Logf("%d worlds from seed %d, %.1f simulated hours in %v: %d locks, %d readers beside others, %d refusals, %d lost leases, %d faults, %d leases ended by force, %d changes of the nodes, %d promises broken",
+		*seeds, *seed, total.simulated.Hours(), took.Round(time.Second/10), total.locks, total.readers, total.refusals, total.lost, total.faults, total.forced, total.changes, len(total.problems))
 	for what, n := range map[string]int{"locks": total.locks, "refusals": total.refusals, "lost leases": total.lost, "faults": total.faults, "forced": total.forced, "changes": total.changes, "tickets that worked after a failure": total.retried} {
 		if n == 0 && !t.Failed() {
 			t.Errorf("%d %s in %d worlds: the test shows too little", n, what, *seeds)
@@ -110,6 +110,7 @@ type tally struct {
 	simulated                                                       time.Duration
 	locks, refusals, lost, faults, forced, changes, terms, longKeys int
 	retried                                                         int // tickets that worked after a failure
+	readers                                                         int // that held a key beside one of another process
 	problems                                                        []string
 }
 
@@ -122,6 +123,7 @@ func (t *tally) add(o *tally) {
 	t.forced += o.forced
 	t.changes += o.changes
 	t.retried += o.retried
+	t.readers += o.readers
 	t.longKeys += o.longKeys
 	t.problems = append(t.problems, o.problems...)
 }

@@ -49,6 +49,7 @@ type world struct {
 	forgets bool                        // nodes may lose their data
 	misled  bool                        // names may lead to other nodes; then no node loses its data
 	elects  bool                        // all clients campaign
+	reads   bool                        // most calls are those of readers
 	forces  bool                        // leases are ended by force
 	victim  atomic.Pointer[memory.Node] // the last node that has lost its data, while the list changes
 	ahead   time.Duration               // of the nodes' clocks over those of the clients
@@ -74,6 +75,7 @@ type world struct {
 // newWorld draws a world. Call it inside of a bubble.
 func newWorld(t *testing.T, seed uint64) *world {
 	w := &world{t: t, seed: seed, start: time.Now(), plain: seed%6 == 0, forgets: seed%2 == 1, misled: seed%4 == 0 && seed%6 > 0, forces: seed%5 < 2, moves: seed%6 > 0 && seed%7%3 == 1}
+	w.reads = !w.plain && seed%11 < 3
 	r := w.random(0)
 	w.maxTTL = []time.Duration{2 * time.Second, 5 * time.Second, 10 * time.Second, 30 * time.Second}[r.IntN(4)]
 	w.gap = []time.Duration{time.Second, 3 * time.Second}[r.IntN(2)]
@@ -92,6 +94,9 @@ func newWorld(t *testing.T, seed uint64) *world {
 	w.given = w.nodes[:members]
 	w.listTTL = w.maxTTL
 	w.history.Nodes, w.history.Plain = len(w.nodes), w.plain
+	if !w.plain {
+		w.history.Need = map[string]int{"readers": 1}
+	}
 	w.history.Drift = time.Duration(drift * float64(w.maxTTL))
 	w.history.Recovery = w.maxTTL + 2*timeout
 	if w.moves { // then a process may miss a notification, and looks again after 2 s
@@ -247,6 +252,9 @@ func (w *world) run() {
 	w.search(true)
 	w.tally.simulated = w.now()
 	for _, r := range w.history.Check().Results {
+		if r.Name == "readers" {
+			w.tally.readers = r.Samples
+		}
 		for _, problem := range r.Problems {
 			w.broken("%s: %s: %s", r.Name, r.Promise, problem.Text)
 		}
@@ -328,6 +336,9 @@ func (w *world) search(last bool) {
 		for _, key := range n.Keys() {
 			if owner, err := n.Get(key); err == nil && key != "job" && !strings.HasPrefix(key, "quorumlock:") && !w.strayTicket(key, owner) {
 				left = append(left, fmt.Sprintf("%s of %s for %v", key, owner, n.TTL(key)))
+			}
+			if strings.HasPrefix(key, readersPrefix) {
+				left = append(left, fmt.Sprintf("%s for %v", key, n.TTL(key)))
 			}
 		}
 		switch {

@@ -60,6 +60,7 @@ func (c *Client) Lock(ctx context.Context, call Call) error {
 	way := call.Way
 	a := history.Attempt{Client: c.Number, Process: c.Process, Keys: call.Keys, Own: call.Own}
 	a.Wait = way.Waits
+	a.Shared = way.Shared
 	if way.Locks == Slot {
 		a.Limit = Slots
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -14,6 +15,7 @@ type Way struct {
 	Locks  Resource
 	Waits  bool // while another client holds the key
 	Fenced bool // mode Plain does not have it
+	Shared bool // it is one of readers
 	weight int  // how often [Draw] chooses it
 
 	// A way has one of these. acquire returns a lease, and run has one while it calls use.
@@ -46,7 +48,7 @@ type target struct {
 
 // Ways are those from which the simulator and chaos runs draw. A new way to lock needs only a
 // place here.
-var Ways = []*Way{Lock, TryLock, Do, Elect, LockAll, TryLockAll, Acquire, TryAcquire}
+var Ways = []*Way{Lock, TryLock, Do, Elect, LockAll, TryLockAll, Acquire, TryAcquire, RLock, TryRLock, RDo}
 
 // Each of these ways calls the method of its name.
 var (
@@ -108,17 +110,44 @@ var (
 			return t.semaphore.TryAcquire(ctx)
 		},
 	}
+	RLock = &Way{
+		Waits: true, Fenced: true, Shared: true, weight: 2,
+		acquire: func(ctx context.Context, t target) (*redlock.Lease, error) {
+			return t.locker.RLock(ctx, t.keys[0])
+		},
+	}
+	TryRLock = &Way{
+		Fenced: true, Shared: true, weight: 1,
+		acquire: func(ctx context.Context, t target) (*redlock.Lease, error) {
+			return t.locker.TryRLock(ctx, t.keys[0])
+		},
+	}
+	RDo = &Way{
+		Waits: true, Fenced: true, Shared: true, weight: 1,
+		run: func(ctx context.Context, t target, use func(context.Context, *redlock.Lease)) error {
+			return t.locker.RDo(ctx, t.keys[0], func(ctx context.Context, lease *redlock.Lease) error {
+				use(ctx, lease)
+				return nil
+			})
+		},
+	}
 )
 
 // Draw returns one of the [Ways] that the mode has.
 func Draw(r *rand.Rand, plain bool) *Way {
+	return draw(r, func(way *Way) bool { return !plain || !way.Fenced })
+}
+
+// DrawReader returns one of the [Ways] of readers.
+func DrawReader(r *rand.Rand) *Way {
+	return draw(r, func(way *Way) bool { return way.Shared })
+}
+
+func draw(r *rand.Rand, fits func(*Way) bool) *Way {
 	var lots []*Way
 	for _, way := range Ways {
-		if plain && way.Fenced {
-			continue
-		}
-		for range way.weight {
-			lots = append(lots, way)
+		if fits(way) {
+			lots = append(lots, slices.Repeat([]*Way{way}, way.weight)...)
 		}
 	}
 	return lots[r.IntN(len(lots))]

@@ -59,7 +59,7 @@ func (f *benchFlags) add(flags *pflag.FlagSet) {
 	flags.IntVar(&cfg.Workers, "workers", 64, "`NUMBER` of workers in each process")
 	flags.IntSliceVar(&f.callers, "callers", nil, "measure with each of these `NUMBERS` of workers, and what they cost others")
 	flags.IntVar(&cfg.Processes, "processes", 1, "`NUMBER` of processes")
-	flags.StringVar((*string)(&cfg.Keys), "keys", "distinct", "`KEYS` that they lock: distinct, one, N, sets:N or slots:N")
+	flags.StringVar((*string)(&cfg.Keys), "keys", "distinct", "`KEYS` that they lock: distinct, one, N, sets:N, slots:N or readers:N")
 	flags.Float64Var(&cfg.Rate, "rate", 0, "`LOCKS` per second that are wanted; by default as many as possible")
 	flags.Var(&boundedFlag{&cfg.Hold, 0, time.Hour}, "hold", "how long a lock is held")
 	flags.Var(&boundedFlag{&cfg.Duration, 100 * time.Millisecond, 24 * time.Hour}, "duration", "how long to measure")
@@ -80,8 +80,12 @@ func (f *benchFlags) add(flags *pflag.FlagSet) {
 func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
 	cfg := &f.cfg
 	given := cmd.Flags().Changed
-	if _, _, err := cfg.Keys.Parse(); err != nil {
+	kind, _, err := cfg.Keys.Parse()
+	if err != nil {
 		return fmt.Errorf("--keys %q: %w", cfg.Keys, err)
+	}
+	if kind == "readers" && cfg.Plain {
+		return fmt.Errorf("--keys %s: --plain has no readers", cfg.Keys)
 	}
 	if cfg.Faults, err = nodeFaults(f.faults); err != nil {
 		return err

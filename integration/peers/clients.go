@@ -41,6 +41,12 @@ var clients = []client{
 		Ours:  true,
 	},
 	{
+		Name:  "RLock",
+		Note:  "`Fenced`, but each lock is that of a reader",
+		start: startRedis,
+		Ours:  true,
+	},
+	{
 		Name:  "redsync",
 		Note:  "redsync over go-redis, defaults of both",
 		start: startRedis,

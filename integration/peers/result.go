@@ -75,12 +75,16 @@ func (r result) Over(other result, client, name string) string {
 	return withRange(quotients(r.Figures[client], other.Figures[client], name))
 }
 
-// Turns says how many turns each client had.
+// Turns says how many turns each client had, and how long a load was measured in each.
 func (r result) Turns() string {
+	text := fmt.Sprint(r.Rounds, " turns")
 	if r.Rounds == 1 {
-		return "1 turn"
+		text = "1 turn"
 	}
-	return fmt.Sprint(r.Rounds, " turns")
+	if r.Kind == turn.Load && r.Rounds > 0 {
+		text += " of " + r.Length.String()
+	}
+	return text
 }
 
 // values returns a figure of all turns of a client that have it.

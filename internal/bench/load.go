@@ -35,7 +35,8 @@ func (l *Load) warmup() time.Duration { return min(time.Second, l.Duration/4) }
 func (l *Load) interval() time.Duration { return max(100*time.Millisecond, l.Duration/100) }
 
 // Keys says what the workers lock: "distinct", each its own key; "one", all the same; "N", one of N
-// keys; "sets:N", N of 100 keys together; "slots:N", a slot of a semaphore for N holders.
+// keys; "sets:N", N of 100 keys together; "slots:N", a slot of a semaphore for N holders;
+// "readers:N", all the same key, N % of the times as a reader.
 type Keys string
 
 // Parse returns the kind, and N. The kind of "N" is "any".
@@ -50,6 +51,8 @@ func (k Keys) Parse() (kind string, n int, err error) {
 		limit = 64
 	case "slots":
 		limit = 1000
+	case "readers":
+		limit = 100
 	default:
 		kind = "any"
 		number = string(k)
@@ -57,7 +60,7 @@ func (k Keys) Parse() (kind string, n int, err error) {
 	}
 	n, err = strconv.Atoi(number)
 	if err != nil || n < 1 || n > limit {
-		return "", 0, errors.New("want distinct, one, a number of keys, sets:N or slots:N")
+		return "", 0, errors.New("want distinct, one, a number of keys, sets:N, slots:N, or readers:N with N from 1 to 100")
 	}
 	return kind, n, nil
 }
@@ -80,6 +83,11 @@ func (k Keys) newLock(locker *redlock.Locker, prefix string, worker int) load.Lo
 			return locker.LockAll(ctx, keys...)
 		case "slots":
 			return semaphore.Acquire(ctx)
+		case "readers":
+			if random.IntN(100) < n {
+				return locker.RLock(ctx, key(0))
+			}
+			return locker.Lock(ctx, key(0))
 		default:
 			return locker.Lock(ctx, key(random.IntN(n)))
 		}

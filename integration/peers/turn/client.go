@@ -17,6 +17,7 @@ type Lock func(ctx context.Context, key string) (load.Lease, error)
 var clients = map[string]func(context.Context, Task) (Lock, error){
 	"Fenced":               openOurs(redlock.Fenced),
 	"Plain":                openOurs(redlock.Plain),
+	"RLock":                openReader,
 	"redsync":              openRedsync,
 	"redsync over rueidis": openRedsyncRueidis,
 	"rueidislock":          openRueidislock,

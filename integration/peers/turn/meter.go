@@ -22,11 +22,13 @@ func (m *meter) record(c load.Cycle) {
 	defer m.mu.Unlock()
 	r := &m.counted
 	r.Latencies = append(r.Latencies, min(c.Lock+c.Unlock, m.end.Sub(c.Due)))
+	r.LongestWait = max(r.LongestWait, min(c.Lock, m.end.Sub(c.Due)))
 	if !c.Ended.Before(m.end) {
 		return
 	}
 	if c.Err == nil {
 		r.Locks++
+		r.LongestHold = max(r.LongestHold, c.Ended.Sub(c.Due)-c.Lock-c.Unlock)
 		return
 	}
 	r.Failed++

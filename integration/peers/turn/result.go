@@ -14,6 +14,8 @@ type Result struct {
 	FirstError  string          // of the calls that failed
 	Lost        int             // leases of Task.Leases
 	Latencies   []time.Duration // of lock and unlock together
+	LongestWait time.Duration   // for a lock
+	LongestHold time.Duration   // from the return of a lock to the call that unlocks
 	CPU         time.Duration
 	Allocations uint64
 	Length      time.Duration // of the load
@@ -27,6 +29,8 @@ func (r *Result) Add(other Result) {
 	r.FirstError = cmp.Or(r.FirstError, other.FirstError)
 	r.Lost += other.Lost
 	r.Latencies = append(r.Latencies, other.Latencies...)
+	r.LongestWait = max(r.LongestWait, other.LongestWait)
+	r.LongestHold = max(r.LongestHold, other.LongestHold)
 	r.CPU += other.CPU
 	r.Allocations += other.Allocations
 	r.Length = max(r.Length, other.Length)

@@ -20,13 +20,23 @@ import (
 	"github.com/quorumlock/quorumlock/internal/bench/load"
 )
 
+// Kind says what a process does, and so which messages it exchanges.
+type Kind int
+
+const (
+	Load  Kind = iota // its workers lock and unlock in a loop, and it sends a [Result]
+	Crowd             // it holds many locks of readers, as each [Gathering] says
+)
+
 // Task is what one process does in a turn.
 type Task struct {
+	Kind    Kind
 	Client  string
 	Addrs   []string
 	Workers int
 	OneKey  bool          // otherwise each lock has a new key
 	Hold    time.Duration // how long a lock is held
+	Pause   time.Duration // of a worker between its locks
 	TTL     time.Duration // of leases; 0: the client's default
 	Leases  int           // that are held before and during the load
 	Warm    time.Duration // load before measuring
@@ -44,7 +54,10 @@ func Work(ctx context.Context, input io.Reader, output io.Writer) error {
 		return err
 	}
 	logging.Disable() // go-redis writes a line for each failed connection
-	if t.Client == RawSockets {
+	switch {
+	case t.Kind == Crowd:
+		return t.workCrowd(ctx, in, out)
+	case t.Client == RawSockets:
 		return t.workRaw(in, out)
 	}
 	return t.workLoad(ctx, in, out)
@@ -117,6 +130,7 @@ func (t Task) drive(ctx context.Context, lock Lock, length time.Duration, prefix
 		Workers: t.Workers,
 		NewLock: func(worker int) load.Lock { return t.newLock(lock, prefix, worker) },
 		Hold:    t.Hold,
+		Pause:   t.Pause,
 		Record:  m.record,
 	})
 	cpu, allocations := usage(func() {

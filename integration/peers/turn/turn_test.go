@@ -55,6 +55,28 @@ func TestFigures(t *testing.T) {
 	}
 }
 
+// A pause counts neither as a wait nor as a hold. A call that never gets its lock waits until the
+// end.
+func TestWaitAndHold(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		task := Task{Workers: 1, Hold: 10 * time.Millisecond, Pause: 70 * time.Millisecond}
+		got := task.drive(t.Context(), func(context.Context, string) (load.Lease, error) {
+			time.Sleep(19 * time.Millisecond)
+			return slowLease{}, nil
+		}, time.Second, "k")
+		if got.Locks != 10 || got.LongestWait != 19*time.Millisecond || got.LongestHold != task.Hold {
+			t.Errorf("got %+v", got)
+		}
+		got = task.drive(t.Context(), func(ctx context.Context, _ string) (load.Lease, error) {
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}, time.Second, "k")
+		if got.LongestWait != time.Second {
+			t.Errorf("without a lock: got %+v", got)
+		}
+	})
+}
+
 // Earlier revisions have other internal packages, so this one must not need them.
 func TestImports(t *testing.T) {
 	p, err := build.ImportDir(".", 0)

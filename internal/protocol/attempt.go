@@ -166,7 +166,7 @@ func (a *Attempt) Start(now clock.Instant, p *Params, rule quorum.Rule, maxTTL t
 	*a = Attempt{State: Granting, TTL: min(p.TTL, cmp.Or(maxTTL, p.TTL)), p: p, rule: rule, proposal: proposal, pace: 0.9 + jitter/5}
 	a.effects = a.buffer[:0]
 	a.window = newWindow(now, a.TTL)
-	a.untilExtend = clock.Window{Start: now, Length: time.Duration(a.pace * float64(a.TTL/extendsPerTTL))}
+	a.untilExtend = a.untilNextExtend(now)
 	// A round that is won after the window has closed is useless, so it need not last longer than
 	// that.
 	a.grant = a.begin(now, Grant, rule.Members(), proposal, min(p.Timeout, a.Usable(now)))

@@ -104,6 +104,9 @@ func (l *Locker) errorOf(op, key string, f *failure) error {
 		return &leaseError{op: op, key: key, err: ErrClosed}
 	}
 	e, now := &QuorumError{Op: op, Key: key, Cause: f.cause, ctxErr: f.ctxErr}, time.Now()
+	if errors.Is(f.cause, ErrHeld) {
+		e.held = l.heldErrorOf(key, f)
+	}
 	if f.members == nil {
 		return e
 	}
@@ -114,7 +117,7 @@ func (l *Locker) errorOf(op, key string, f *failure) error {
 			e.add(addr, r.Err)
 		case r.Vote == protocol.Refused:
 			several := r.Key != "" && r.Key != key && !strings.HasPrefix(r.Key, node.Prefix)
-			e.add(addr, heldError{r, several, now})
+			e.add(addr, nodeRefusal{r, several, now})
 		}
 	}
 	return e

@@ -98,7 +98,7 @@ func TestCounterOfASnapshot(t *testing.T) {
 		time.Sleep(time.Hour)
 		server.Restart(false)
 		n := open(t, server).Members.Load().Nodes[0]
-		ask(t, n, node.Read("key")) // begins the wait
+		ask(t, n, node.Who("key")) // begins the wait
 		time.Sleep(time.Minute)
 		reply := ask(t, n, node.NewOwner("owner", "key").Grant(time.Second, 1, node.GrantOptions{}))
 		if least := uint64(time.Now().Add(-time.Second).UnixMicro() / 64); reply.Vote != protocol.Granted || reply.Fence < least {

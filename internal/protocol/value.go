@@ -126,13 +126,22 @@ func (v Value) Process() string {
 	return string(owner[:processDigits])
 }
 
-// Age returns for how long the holder has had the key at now; 0 if that is not known.
-func (v Value) Age(now time.Time) time.Duration {
-	if v.OwnerID() == "" || v[14] != '8' {
-		return 0
+// Since returns when the holder has asked for the key, in whole seconds by its own clock; the zero
+// time if that is not known.
+func (v Value) Since() time.Time {
+	if !v.FollowsList() || v == AllReaders {
+		return time.Time{}
 	}
 	began, _ := strconv.ParseInt(string(v[28:]), 16, 64) // cannot fail: it is a UUID
-	return max(0, now.Sub(time.Unix(began, 0)))
+	return time.Unix(began, 0)
+}
+
+// Age returns for how long the holder has had the key at now; 0 if that is not known.
+func (v Value) Age(now time.Time) time.Duration {
+	if v.Since().IsZero() {
+		return 0
+	}
+	return max(0, now.Sub(v.Since()))
 }
 
 // Holders returns who has the key, and how many readers these are. said is what name_of in

@@ -1,0 +1,77 @@
+package node
+
+import (
+	"context"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// This file has the requests that belong to no lock, and reads their replies.
+
+// read is what all of them have as their Op.
+const read protocol.Op = "read"
+
+// Ping returns a request without effect. Its reply shows that the node works, and its clock.
+func Ping() *Request { return NewOwner("", Prefix+"none").heldRequest(read, 0, "") }
+
+// Who returns a request that asks who has key. The reply has Value, which is empty if nobody has
+// it, Left, Name and Readers.
+func Who(key string) *Request {
+	return &Request{Op: read, owner: NewOwner("", key), script: &holdersScript, args: []any{1, "who"}}
+}
+
+// MaxTakenKeys is how many keys a request of [Taken] may have.
+const MaxTakenKeys = maxScriptKeys
+
+// Taken returns a request that asks which of the keys exist. The reply's Taken has a digit for each.
+func Taken(keys []string) *Request {
+	return &Request{Op: read, owner: NewOwner("", keys...), script: &holdersScript, args: []any{len(keys), "taken"}}
+}
+
+func (n *Node) readHolders(c *scriptCall, reply []any) bool {
+	for i, r := range c.requests {
+		r.reply = protocol.Reply{Vote: protocol.Granted}
+		fields, isWho := reply[i].([]any)
+		if !isWho {
+			r.reply.Taken, _ = reply[i].(string)
+			continue
+		}
+		value, _ := fields[0].(string)
+		left, _ := fields[1].(int64)
+		name, _ := fields[2].(string)
+		r.reply.Value = protocol.Value(value)
+		r.reply.Left = time.Duration(max(0, left)) * time.Millisecond
+		r.reply.Name, r.reply.Readers = r.reply.Value.Holders(name)
+	}
+	return true
+}
+
+func membersKey(prefix string) string { return Prefix + "members:" + prefix }
+
+// Meet returns a request to count member among those who share the keys with this prefix, for ttl
+// from now; 0: no longer. The reply's Value has all members, for [protocol.ParseMembers].
+func Meet(prefix string, member protocol.Member, ttl time.Duration) *Request {
+	args := []any{member.ID, ttl.Milliseconds(), member.String()}
+	return &Request{Op: read, owner: NewOwner("", membersKey(prefix)), script: &membersScript, args: args}
+}
+
+func (n *Node) readMembers(c *scriptCall, reply []any) bool {
+	for i, r := range c.requests {
+		reports, _ := reply[i].(string)
+		r.reply = protocol.Reply{Vote: protocol.Granted, Value: protocol.Value(reports)}
+	}
+	return true
+}
+
+// ReadMembers returns who shares the keys with this prefix, as the server behind client knows it. It
+// changes nothing.
+func ReadMembers(ctx context.Context, client redis.Scripter, prefix string) ([]protocol.Member, error) {
+	reply, err := client.Eval(ctx, membersScript.source, []string{membersKey(prefix)}, "", 0, "").StringSlice()
+	if err != nil || len(reply) == 0 {
+		return nil, err
+	}
+	return protocol.ParseMembers(reply[0]), nil
+}

@@ -1,0 +1,111 @@
+package redlock_test
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/redlock"
+	"github.com/quorumlock/quorumlock/redlock/redlocktest"
+)
+
+// Holder says who has a key, since when and for how long, in one round trip, also while a node hangs.
+func TestHolder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const trip = 20 * time.Millisecond
+		nodes := startNodes(t, 3)
+		owner, _ := nodes.process(t, redlock.Config{Name: "10.0.0.7:8080"}, 0)
+		asks, links := nodes.process(t, redlock.Config{}, trip/2)
+		if got := must(asks.Holder(t.Context(), "k")); got != (redlock.Holder{}) {
+			t.Errorf("got %+v for a free key", got)
+		}
+		since := time.Now().Truncate(time.Second)
+		lease := mustLock(t, owner, "k")
+		time.Sleep(500 * time.Millisecond)
+		links[0].SetFault(memory.Hung)
+		began := time.Now()
+		got := must(asks.Holder(t.Context(), "k"))
+		if got.Name != "10.0.0.7:8080" || got.Owner != lease.Owner() || !got.Since.Equal(since) || got.Left.Round(time.Second/2) != 9500*time.Millisecond {
+			t.Errorf("got %+v", got)
+		}
+		if took := time.Since(began); took != trip {
+			t.Errorf("it took %v with a round trip of %v", took, trip)
+		}
+		links[1].SetFault(memory.Cut)
+		if _, err := asks.Holder(t.Context(), "k"); !errors.Is(err, redlock.ErrNoQuorum) {
+			t.Errorf("got %v without a majority", err)
+		}
+	})
+}
+
+// Holder and HeldError name each kind of holder as the error's text does, and no value of another
+// program.
+func TestHoldersOfAllKinds(t *testing.T) {
+	for want, hold := range map[string]func(*testing.T, *redlocktest.Nodes, *redlock.Locker){
+		"web-1": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) { mustLock(t, l, "k") },
+		"a ticket of web-1": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) {
+			must(mustLock(t, l, "k").Detach(t.Context()))
+		},
+		"2 readers: web-1": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) {
+			mustRLock(t, l, "k")
+			mustRLock(t, l, "k")
+		},
+		"another program": func(t *testing.T, nodes *redlocktest.Nodes, _ *redlock.Locker) {
+			for _, client := range nodes.Clients() {
+				client.Set(t.Context(), "k", "secret", time.Second)
+			}
+		},
+		"": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) {
+			_ = l.Once(t.Context(), "k", time.Second, func(context.Context) error { return nil })
+		},
+	} {
+		inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+			hold(t, nodes, nodes.Locker(redlock.Config{Name: "web-1"}))
+			synctest.Wait()
+			other := nodes.Locker(redlock.Config{})
+			holder := must(other.Holder(t.Context(), "k"))
+			if holder.Name != want || holder.Left <= 0 {
+				t.Errorf("got %+v, want %q", holder, want)
+			}
+			_, err := other.TryLockAll(t.Context(), "a", "k")
+			held, ok := errors.AsType[*redlock.HeldError](err)
+			if !ok || held.Key != "k" || held.Holder != holder || !errors.Is(held, redlock.ErrHeld) || !strings.Contains(err.Error(), want) {
+				t.Errorf("got %+v in %v, want %+v", held, err, holder)
+			}
+		})
+	}
+}
+
+// A caller that has waited for another one of its process is told the name of that process.
+func TestHeldErrorInOneProcess(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{Name: "web-1"})
+		mustLock(t, l, "k")
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := l.Lock(ctx, "k")
+		if held, ok := errors.AsType[*redlock.HeldError](err); !ok || held.Error() != `redlock: "k" is held by web-1` {
+			t.Errorf("got %v in %v", held, err)
+		}
+	})
+}
+
+// Nobody has a key of which no majority can have the same holder. If that depends on a node that does
+// not answer, Holder says so.
+func TestHolderOfAMinority(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{Logger: silent})
+		nodes.Clients()[0].Set(t.Context(), "k", "left over", time.Minute)
+		if got, err := l.Holder(t.Context(), "k"); got.Name != "" || err != nil {
+			t.Errorf("got %+v, %v", got, err)
+		}
+		nodes.Disconnect(1)
+		if got, err := l.Holder(t.Context(), "k"); !errors.Is(err, redlock.ErrNoQuorum) {
+			t.Errorf("with a node down: got %+v, %v", got, err)
+		}
+	})
+}

@@ -84,6 +84,9 @@ func (h *History) Check() Verdict {
 		{"outage", "without a majority of the nodes, no client acquired", 0, h.outage},
 		{"availability", "with a majority, the first try of a free key won", 0, h.availability},
 		{"recovery", fmt.Sprintf("with a majority, a waiter acquired a free key within %v", round(h.Recovery)), 1, h.recovery},
+		{"owners", "never two owners of a key that is spread", 0, h.owners},
+		{"served", "in calm times, every key that is spread had an owner", 0, h.served},
+		{"shares", "in calm times, the members' shares differed by at most one", 0, h.shares},
 		{"leftovers", "no key was left on any node", h.Nodes, h.leftovers},
 	} {
 		if h.Plain && (check.name == "fences" || check.name == "updates") {
@@ -117,8 +120,23 @@ func (h *History) Check() Verdict {
 // exclusion: a key has one holder at a time, by what clients believed, and a semaphore one for each
 // slot. Readers count as one holder. A sample is a lease that followed one of another client.
 func (h *History) exclusion(r *Result) {
-	holding, last := map[string][]Attempt{}, map[string]int{} // by key: leases, and the last client
+	exclusive(r, h.attempts(false))
+}
+
+// attempts returns either the functions of Spread, or all other attempts.
+func (h *History) attempts(spread bool) (some []Attempt) {
 	for _, a := range h.Attempts {
+		if a.Spread == spread {
+			some = append(some, a)
+		}
+	}
+	return some
+}
+
+// exclusive finds the leases that overlap, and must not.
+func exclusive(r *Result, attempts []Attempt) {
+	holding, last := map[string][]Attempt{}, map[string]int{} // by key: leases, and the last client
+	for _, a := range attempts {
 		held := a.Held()
 		if held.From == held.Until {
 			continue // there was no lease, or it had expired when the client got it
@@ -187,7 +205,7 @@ func (a *Attempt) who() string {
 func (h *History) fences(r *Result) {
 	// By slot, the leases with the largest fences.
 	ofAll, ofWriters := map[string]Attempt{}, map[string]Attempt{}
-	seen := map[string]bool{} // slots with the fences of writers
+	seen := map[string]Attempt{} // writers, by slot and fence
 	for _, a := range h.Attempts {
 		if a.Error != "" {
 			continue
@@ -207,8 +225,12 @@ func (h *History) fences(r *Result) {
 			} else {
 				fence := fmt.Sprint(slot, " ", a.Fence)
 				last = ofAll[slot]
-				wrong = seen[fence] || a.Fence <= last.Fence && !late
-				seen[fence] = true
+				before, twice := seen[fence]
+				if twice && a.Spread && before.Client == a.Client && before.Owner == a.Owner {
+					continue // the function was called again with its lease
+				}
+				wrong = twice || a.Fence <= last.Fence && !late
+				seen[fence] = a
 			}
 			if last.Fence > 0 {
 				r.Samples++
@@ -282,7 +304,7 @@ func (h *History) outage(r *Result) {
 			granted[a.Owner] = a.Called
 		}
 	}
-	for _, a := range h.Attempts {
+	for _, a := range h.attempts(false) { // a function of Spread does not say when its lease came
 		out := latest(outages, a.Called)
 		if a.Returned > out.Until || a.Error == "" && granted[a.Owner] < out.From {
 			continue

@@ -26,13 +26,14 @@ type History struct {
 
 	Attempts []Attempt `json:"-"`
 	Faults   []Fault   `json:"faults"`
-	Searches []Search  `json:"searches"` // one for each node
-	Counters []Counter `json:"counters"` // what the locks protected
-	Stalls   []Stall   `json:"stalls"`   // what processes did or missed then proves nothing
+	Searches []Search  `json:"searches"`      // one for each node
+	Counters []Counter `json:"counters"`      // what the locks protected
+	Stalls   []Stall   `json:"stalls"`        // what processes did or missed then proves nothing
+	Work     Work      `json:"work,omitzero"` // of Spread
 	// Troubles are why the run was not the one that was planned: the verdict is then not a pass.
 	Troubles []string `json:"troubles"`
 
-	mu sync.Mutex // guards Attempts while the run goes on
+	mu sync.Mutex // guards Attempts and Work.Members while the run goes on
 }
 
 // Add records an attempt. It is safe for concurrent use.
@@ -53,6 +54,9 @@ type Attempt struct {
 	Wait    bool     `json:"wait,omitempty"`   // the call waits while another client holds the key
 	Own     bool     `json:"own,omitempty"`    // no other client uses the key
 	Shared  bool     `json:"shared,omitempty"` // the call is one of a reader
+	// Spread: it is one call of the function of Spread, from Returned until that has returned or has
+	// lost its lease. The next call may have the same lease.
+	Spread bool `json:"spread,omitempty"`
 
 	Called   time.Duration `json:"called"`
 	Returned time.Duration `json:"returned"`
@@ -151,3 +155,5 @@ type Span struct {
 	From  time.Duration `json:"from"`
 	Until time.Duration `json:"until"`
 }
+
+func (s Span) has(at time.Duration) bool { return s.From <= at && at < s.Until }

@@ -152,6 +152,31 @@ func TestKilledProcessIsReplaced(t *testing.T) {
 	}
 }
 
+// Members of Spread hand keys over, and take those of one that is killed. The run records who was a
+// member when, and judges them.
+func TestSpread(t *testing.T) {
+	cfg := small(t, "kill:holder@1s")
+	cfg.Preset.Processes = [][]string{{"spread", "short", "free"}, {"spread", "short"}, {"spread", "short"}}
+	r, err := Run(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	work := r.History.Work
+	if len(work.Members) != 3 || len(work.Keys) != tenantCount || len(r.History.Troubles) > 0 {
+		t.Errorf("got %+v, and troubles %q", work, r.History.Troubles)
+	}
+	kill := r.History.Faults[0]
+	for _, m := range work.Members {
+		if killed := m.Process == kill.Process; killed != (m.Until < r.Stopped) {
+			t.Errorf("got member %+v, with %+v in a run until %v", m, kill, r.Stopped)
+		}
+	}
+	owners := slices.IndexFunc(r.Verdict.Results, func(r history.Result) bool { return r.Name == "owners" })
+	if owners < 0 || r.Verdict.Results[owners].Outcome != history.Pass {
+		t.Errorf("got %+v, want that keys have moved, and had one owner", r.Verdict)
+	}
+}
+
 // A holder that is killed is a reader if there is one, and otherwise a writer.
 func TestReadersAreKilledFirst(t *testing.T) {
 	writer := history.Attempt{Client: 1, Process: 1, Keys: []string{"long-1"}}

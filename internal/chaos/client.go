@@ -111,6 +111,9 @@ var actions = map[string]action{
 		callers.Wait()
 		c.pause(ctx, 2*c.TTL)
 	}},
+	// A member of those who share keys by Spread, and one that leaves now and then.
+	"spread": {since: thisVersion, fenced: true, do: func(c *client, ctx context.Context) { c.spread(ctx, ctx) }},
+	"visit":  {since: thisVersion, fenced: true, do: (*client).visit},
 	// The turns of the demo, slow enough to follow on a terminal.
 	"turn": {do: func(c *client, ctx context.Context) {
 		call := workload.Call{Way: workload.Lock, Keys: []string{"orders/42"}}

@@ -56,7 +56,7 @@ func (r *run) fit(fault testbed.Fault, process int) int {
 	}
 	fit := unfit
 	for _, a := range r.holding {
-		forLong := strings.HasPrefix(a.Keys[0], "long") || a.Keys[0] == "leader"
+		forLong := strings.HasPrefix(a.Keys[0], "long") || a.Keys[0] == "leader" || a.Spread
 		if a.Process != process || !forLong {
 			continue
 		}

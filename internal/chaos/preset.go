@@ -99,6 +99,19 @@ var Presets = []Preset{
 		Shows:     "readers",
 	},
 	{
+		// Each 30 s have three calm times: with all processes, without one, and with its successor.
+		Name: "spread", About: "Processes share keys by Spread. They leave, and are killed and paused, and nodes are killed.",
+		Duration: 30 * time.Second,
+		Faults: []string{
+			"kill:holder@7s/30s", "kill:minority@14s+2s/60s", "pause:holder@15s+3s/30s",
+			"kill:majority@44s+2s/120s", "kill:client@45s/60s", "kill:majority:empty@104s+1s/120s",
+		},
+		Need:      map[string]int{"owners": 1, "served": 1, "shares": 1},
+		Processes: [][]string{{"spread", "free"}, {"spread", "short"}, {"spread", "short"}, {"spread", "free"}, {"visit", "short"}},
+		Restart:   7 * time.Second,
+		Shows:     "Spread",
+	},
+	{
 		Name: "clocks", About: "Clocks of nodes run fast, and step forward and back. It needs process nodes and a C compiler.",
 		Duration: 35 * time.Second,
 		Faults:   []string{"clock-rate:all:1.08@3s+5s/30s", "clock-step:1:1500ms@12s+2s/30s", "clock-step:1:-1500ms@20s+2s/30s"},

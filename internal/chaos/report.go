@@ -74,6 +74,10 @@ func (r *run) finish(storage *miniredis.Miniredis) {
 	h.Faults = r.sortedFaults()
 	r.excuse()
 	h.Counters = counters(storage)
+	if len(h.Work.Members) > 0 {
+		h.Work.Keys = tenants(tenantPrefix)
+		h.Work.Settle = r.settle()
+	}
 }
 
 // report judges the history and writes the files.

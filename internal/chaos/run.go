@@ -94,6 +94,7 @@ type run struct {
 	workers      []*testbed.Worker // a killed one may be replaced
 	faults       map[string]history.Fault
 	holding      map[lease]history.Attempt
+	members      map[int]history.Member   // by client, those who are in Spread now
 	recent       []history.Attempt        // that ended since the last sample
 	hitWorkers   map[string]bool          // workers that are dead, or have a fault
 	sampled      time.Duration            // when the last sample was
@@ -110,7 +111,7 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	r := &run{
 		Config: cfg, prefix: fmt.Sprintf("chaos/%08x/", rand.Uint32()), // two runs may use the same nodes
 		faults: map[string]history.Fault{}, holding: map[lease]history.Attempt{}, hitWorkers: map[string]bool{},
-		stopping: make(chan struct{}), starting: map[*testbed.Worker]bool{},
+		stopping: make(chan struct{}), starting: map[*testbed.Worker]bool{}, members: map[int]history.Member{},
 	}
 	r.start, r.shared = time.Now(), sharedClock()
 	r.complete()

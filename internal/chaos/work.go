@@ -49,6 +49,9 @@ type message struct {
 	// Attempt is sent when the client gets a lease, when that is extended, and when it has ended.
 	Attempt *history.Attempt `json:",omitempty"`
 	Stall   *history.Stall   `json:",omitempty"`
+	// Member is sent when a client calls Spread, and with its end when the client leaves.
+	Member  *history.Member `json:",omitempty"`
+	Trouble string          `json:",omitempty"` // why a client cannot go on
 }
 
 // worker is one process of clients, which share a locker as the goroutines of a service do.

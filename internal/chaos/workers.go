@@ -137,7 +137,7 @@ func (r *run) started(w *testbed.Worker) {
 func processName(number int) string { return fmt.Sprintf("process %d", number) }
 
 // listen records what a process sends, until it has ended. If a fault has killed it, its clients
-// held their leases until then.
+// held their leases, and were members, until then.
 func (r *run) listen(w *testbed.Worker, process int) {
 	for m := (message{}); w.Receive(&m) == nil; m = (message{}) {
 		if m.Ready {
@@ -151,6 +151,12 @@ func (r *run) listen(w *testbed.Worker, process int) {
 	if err != nil {
 		r.history.Troubles = append(r.history.Troubles, err.Error())
 		r.keysLeft = true // it cannot have said so
+	}
+	for _, m := range r.members {
+		if m.Process == process {
+			m.Until = r.now()
+			r.takeMember(m)
+		}
 	}
 	for _, a := range r.holding {
 		if a.Process == process {
@@ -176,6 +182,12 @@ func (r *run) take(m message) {
 	r.keysLeft = r.keysLeft || m.Left
 	if m.Stall != nil {
 		r.history.Stalls = append(r.history.Stalls, *m.Stall)
+	}
+	if m.Member != nil {
+		r.takeMember(*m.Member)
+	}
+	if m.Trouble != "" {
+		r.history.Troubles = append(r.history.Troubles, m.Trouble)
 	}
 	if m.Attempt == nil {
 		return

@@ -109,11 +109,13 @@ func (w *world) disturbProcess(ctx context.Context, r *rand.Rand, current *atomi
 		switch r.IntN(5) {
 		case 0: // it ends as it should
 			current.Store(w.open(p.id, p.cfg, r))
+			p.replace()
 			if p.close() != nil {
 				w.excused() // what a node did not hear of expires
 			}
 		case 1: // it dies, and its keys expire
 			current.Store(w.open(p.id, p.cfg, r))
+			p.replace()
 			for _, link := range p.links {
 				link.SetFault(memory.Cut)
 			}

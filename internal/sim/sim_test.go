@@ -67,8 +67,8 @@ func TestSim(t *testing.T) {
 		}
 	}
 	took := time.Since(began)
-	t.Logf("%d worlds from seed %d, %.1f simulated hours in %v: %d locks, %d readers beside others, %d refusals, %d lost leases, %d faults, %d leases ended by force, %d changes of the nodes, %d promises broken",
-		*seeds, *seed, total.simulated.Hours(), took.Round(time.Second/10), total.locks, total.readers, total.refusals, total.lost, total.faults, total.forced, total.changes, len(total.problems))
+	t.Logf("%d worlds from seed %d, %.1f simulated hours in %v: %d locks, %d readers beside others, %d new owners by Spread, %d refusals, %d lost leases, %d faults, %d leases ended by force, %d changes of the nodes, %d promises broken",
+		*seeds, *seed, total.simulated.Hours(), took.Round(time.Second/10), total.locks, total.readers, total.moved, total.refusals, total.lost, total.faults, total.forced, total.changes, len(total.problems))
 	for what, n := range map[string]int{"locks": total.locks, "refusals": total.refusals, "lost leases": total.lost, "faults": total.faults, "forced": total.forced, "changes": total.changes, "tickets that worked after a failure": total.retried} {
 		if n == 0 && !t.Failed() {
 			t.Errorf("%d %s in %d worlds: the test shows too little", n, what, *seeds)
@@ -111,6 +111,7 @@ type tally struct {
 	locks, refusals, lost, faults, forced, changes, terms, longKeys int
 	retried                                                         int // tickets that worked after a failure
 	readers                                                         int // that held a key beside one of another process
+	moved                                                           int // keys of Spread that got another owner
 	problems                                                        []string
 }
 
@@ -123,6 +124,7 @@ func (t *tally) add(o *tally) {
 	t.forced += o.forced
 	t.changes += o.changes
 	t.retried += o.retried
+	t.moved += o.moved
 	t.readers += o.readers
 	t.longKeys += o.longKeys
 	t.problems = append(t.problems, o.problems...)
@@ -138,6 +140,7 @@ func TestTerms(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t, s)
 			w.elects = !w.plain
+			w.spreads = false
 			w.run()
 			led += w.tally.terms
 			for _, problem := range w.tally.problems {

@@ -50,6 +50,7 @@ type world struct {
 	misled  bool                        // names may lead to other nodes; then no node loses its data
 	elects  bool                        // all clients campaign
 	reads   bool                        // most calls are those of readers
+	spreads bool                        // the processes share keys by Spread in the first storm
 	forces  bool                        // leases are ended by force
 	victim  atomic.Pointer[memory.Node] // the last node that has lost its data, while the list changes
 	ahead   time.Duration               // of the nodes' clocks over those of the clients
@@ -76,6 +77,7 @@ type world struct {
 func newWorld(t *testing.T, seed uint64) *world {
 	w := &world{t: t, seed: seed, start: time.Now(), plain: seed%6 == 0, forgets: seed%2 == 1, misled: seed%4 == 0 && seed%6 > 0, forces: seed%5 < 2, moves: seed%6 > 0 && seed%7%3 == 1}
 	w.reads = !w.plain && seed%11 < 3
+	w.spreads = !w.plain && seed%13%4 == 3
 	r := w.random(0)
 	w.maxTTL = []time.Duration{2 * time.Second, 5 * time.Second, 10 * time.Second, 30 * time.Second}[r.IntN(4)]
 	w.gap = []time.Duration{time.Second, 3 * time.Second}[r.IntN(2)]
@@ -252,8 +254,11 @@ func (w *world) run() {
 	w.search(true)
 	w.tally.simulated = w.now()
 	for _, r := range w.history.Check().Results {
-		if r.Name == "readers" {
+		switch r.Name {
+		case "readers":
 			w.tally.readers = r.Samples
+		case "owners":
+			w.tally.moved = r.Samples
 		}
 		for _, problem := range r.Problems {
 			w.broken("%s: %s: %s", r.Name, r.Promise, problem.Text)
@@ -287,6 +292,12 @@ func (w *world) storm(number uint64) {
 	}
 	for _, c := range w.clients {
 		clients.Go(func() { c.work(work) })
+	}
+	if w.spreads && w.history.Work.Keys == nil {
+		w.expectWork(w.maxTTL/2 + 2*time.Second)
+		for i, p := range w.processes {
+			clients.Go(func() { w.shareWork(work, w.random(number+uint64(i)+500), p) })
+		}
 	}
 	if !w.plain && !w.forgets {
 		clients.Go(func() { w.stranger(work, r) })

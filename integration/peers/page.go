@@ -13,6 +13,7 @@ import (
 	"strings"
 	"text/template"
 
+	"github.com/quorumlock/quorumlock/integration/peers/turn"
 	"github.com/quorumlock/quorumlock/internal/report"
 )
 
@@ -45,18 +46,32 @@ func (r *run) writePage(dir string) error {
 // writeVersions writes a table for each workload, which compares two versions of the library.
 func (r *run) writeVersions(out io.Writer) error {
 	for _, w := range r.results {
-		own := slices.DeleteFunc(slices.Clone(w.Columns), func(column string) bool {
-			return len(w.values(w.Clients[0].Name, column)) == 0 // it compares with another client
-		})
-		w.Columns = slices.Concat([]string{"÷ before"}, own, []string{"allocations"})
-		for _, name := range []string{"p50 ms", "p99 ms", "client µs", "nodes µs", "allocations"} {
-			w.Columns = append(w.Columns, name+" ÷ before")
-		}
+		w.Columns = w.versionColumns()
 		if err := pageTemplate.ExecuteTemplate(out, "table", w); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// versionColumns returns the columns of a table that compares two versions.
+func (r result) versionColumns() []string {
+	if r.Kind != turn.Load {
+		return r.Columns
+	}
+	columns := []string{"÷ before"}
+	for _, column := range slices.Concat(r.Columns, []string{"allocations"}) {
+		// The others compare with another client.
+		if slices.ContainsFunc(r.Clients, func(c client) bool { return r.values(c.Name, column) != nil }) {
+			columns = append(columns, column)
+		}
+	}
+	for _, name := range []string{"p50 ms", "p99 ms", "client µs", "nodes µs", "allocations"} {
+		if slices.Contains(columns, name) {
+			columns = append(columns, name+" ÷ before")
+		}
+	}
+	return columns
 }
 
 // On returns the result of a workload.

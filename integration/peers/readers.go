@@ -94,7 +94,6 @@ func crowd(name, title string, atOnce bool) workload {
 		"lost",
 	}
 	w.processes = 10
-	w.mostRounds = 3
 	return w
 }
 

@@ -30,7 +30,7 @@ type measured struct {
 }
 
 // failureCounts are the figures that count failures. A median would hide a rare one.
-var failureCounts = []string{"failed %", "lost"}
+var failureCounts = []string{"failed %", "lost", "two owners", "idle: begun"}
 
 // Of returns a cell of a table, or a dash. A column is one of these:
 //
@@ -70,9 +70,13 @@ func (r result) Ratio(client, name, base string) string {
 	return withRange(quotients(r.Figures[client], r.Figures[base], name))
 }
 
-// Over is like Ratio, but compares a client with itself in another workload.
-func (r result) Over(other result, client, name string) string {
-	return withRange(quotients(r.Figures[client], other.Figures[client], name))
+// Growth divides the median of a figure by that in another workload, whose turns were at another
+// time.
+func (r result) Growth(other result, client, name string) string {
+	if r.Median(client, name) == 0 || other.Median(client, name) == 0 {
+		return "–"
+	}
+	return digits(r.Median(client, name) / other.Median(client, name))
 }
 
 // Turns says how many turns each client had, and how long a load was measured in each.

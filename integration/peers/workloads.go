@@ -43,29 +43,33 @@ func (w workload) progress(f turn.Figures) string {
 	return strings.Join(parts, ", ")
 }
 
+// workloads are all that the page shows. Long ones have fewer rounds, so that a whole run takes
+// about a quarter of an hour.
 var workloads = []workload{
 	distinct("single", "1 worker", 1).withLimit().in("single"),
 	distinct("distinct16", "16 workers, distinct keys", 16).forVersions(),
 	distinct("distinct64", "64 workers, distinct keys", 64).forVersions(),
 	distinct("distinct256", "256 workers, distinct keys", 256).withLimit(),
-	contended(),
-	hung(),
+	contended().atMost(5),
+	hung().atMost(3),
 	onDisk("disk64", "64 workers, distinct keys, written to disk", 64),
-	onDisk("disk1", "1 worker, written to disk", 1),
-	far(1),
+	onDisk("disk1", "1 worker, written to disk", 1).atMost(3),
+	far(1).atMost(3),
 	far(20),
-	farContended(1),
-	farContended(20),
+	farContended(1).atMost(3),
+	farContended(20).atMost(3),
 	freeKeyReader(),
 	holdingReaders(),
 	writerAmongReaders(),
-	crowd("crowd", "10 processes, whose readers come one after the other", false),
+	crowd("crowd", "10 processes, whose readers come one after the other", false).atMost(3),
 	crowd("crowdatonce", "10 processes, whose readers come at once", true),
-	callers(10),
-	callers(100),
-	callers(1000),
-	callers(10_000),
-	callers(100_000),
+	spread(10_000, true).atMost(3),
+	spread(100_000, false).atMost(1),
+	callers(10).atMost(1),
+	callers(100).atMost(1),
+	callers(1000).atMost(3),
+	callers(10_000).atMost(3),
+	callers(100_000).atMost(3),
 }
 
 // loadColumns are what every load measures.
@@ -100,6 +104,11 @@ func (w workload) in(family string) workload {
 	return w
 }
 
+func (w workload) atMost(rounds int) workload {
+	w.mostRounds = rounds
+	return w
+}
+
 func (w workload) forVersions() workload {
 	w.versions = true
 	return w
@@ -115,7 +124,6 @@ func contended() workload {
 func hung() workload {
 	w := distinct("hung", "64 workers, distinct keys, one node of five hung", 64).in("hung")
 	w.hung = true
-	w.mostRounds = 3
 	return w
 }
 
@@ -149,7 +157,6 @@ func farContended(ms int) workload {
 	w.clients = []string{"Fenced", "redsync"}
 	w.Columns = []string{"÷ redsync", "round trip ms", "locks/s", "smallest share %", "p50 ms", "p99 ms", "max ms", "failed %"}
 	w.processes = 4
-	w.mostRounds = 3
 	w.leastTurn = 150 * w.roundTrip // so that each process can have the key often
 	return w
 }
@@ -157,15 +164,14 @@ func farContended(ms int) workload {
 // callers is a step of the curve of more and more callers.
 func callers(n int) workload {
 	return workload{
-		Name:       fmt.Sprint("callers", n),
-		Title:      report.Grouped(n) + " callers",
-		family:     "callers",
-		Task:       turn.Task{Workers: n, Hold: 10 * time.Millisecond, Leases: 100, TTL: 3 * time.Second},
-		play:       playLoad,
-		clients:    []string{"Fenced", "redsync"},
-		Columns:    withLoadColumns("lost"),
-		nodes:      3,
-		mostRounds: 3,
-		leastTurn:  5 * time.Second, // long enough for a lease that is not extended to be lost
+		Name:      fmt.Sprint("callers", n),
+		Title:     report.Grouped(n) + " callers",
+		family:    "callers",
+		Task:      turn.Task{Workers: n, Hold: 10 * time.Millisecond, Leases: 100, TTL: 3 * time.Second},
+		play:      playLoad,
+		clients:   []string{"Fenced", "redsync"},
+		Columns:   withLoadColumns("lost"),
+		nodes:     3,
+		leastTurn: 5 * time.Second, // long enough for a lease that is not extended to be lost
 	}
 }

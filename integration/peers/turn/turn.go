@@ -24,8 +24,9 @@ import (
 type Kind int
 
 const (
-	Load  Kind = iota // its workers lock and unlock in a loop, and it sends a [Result]
-	Crowd             // it holds many locks of readers, as each [Gathering] says
+	Load   Kind = iota // its workers lock and unlock in a loop, and it sends a [Result]
+	Crowd              // it holds many locks of readers, as each [Gathering] says
+	Member             // it shares keys with others by Spread, and replies to each [Order] with a [Report]
 )
 
 // Task is what one process does in a turn.
@@ -39,6 +40,7 @@ type Task struct {
 	Pause   time.Duration // of a worker between its locks
 	TTL     time.Duration // of leases; 0: the client's default
 	Leases  int           // that are held before and during the load
+	Keys    int           // that members share
 	Warm    time.Duration // load before measuring
 	For     time.Duration
 	Profile string // how the names of files with CPU profiles begin; "": none is written
@@ -57,6 +59,8 @@ func Work(ctx context.Context, input io.Reader, output io.Writer) error {
 	switch {
 	case t.Kind == Crowd:
 		return t.workCrowd(ctx, in, out)
+	case t.Kind == Member:
+		return t.workMember(ctx, in, out)
 	case t.Client == RawSockets:
 		return t.workRaw(in, out)
 	}

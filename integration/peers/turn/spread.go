@@ -1,0 +1,145 @@
+package turn
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/quorumlock/quorumlock/internal/bench/load"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// Order is a message to a [Member]. The first one makes it call Spread.
+type Order struct {
+	Stage string // of the turn; each has a CPU profile of its own
+	Leave bool   // end the context of Spread
+}
+
+// Report is the reply to an [Order].
+type Report struct {
+	Events []Event       // since the last report
+	CPU    time.Duration // since the process began
+	Memory uint64        // in bytes
+	Left   bool          // Spread has returned
+}
+
+// Event says that the function of a key has begun, or returns.
+type Event struct {
+	Key   int
+	Begun bool
+	At    time.Duration // by [Now]
+}
+
+// Now reads a clock that all processes of this machine share, and that is never set.
+func Now() time.Duration {
+	var now unix.Timespec
+	_ = unix.ClockGettime(unix.CLOCK_MONOTONIC, &now) // fails only for wrong arguments
+	return time.Duration(now.Nano())
+}
+
+// withSpread is a locker of a revision that has Spread.
+type withSpread interface {
+	Spread(ctx context.Context, prefix string, list func(context.Context) ([]string, error),
+		fn func(ctx context.Context, key string) error) error
+}
+
+// member is the program that calls Spread.
+type member struct {
+	keys []string
+
+	mu     sync.Mutex // guards the fields below
+	events []Event    // that are not reported yet
+	left   bool
+	err    error // of Spread
+}
+
+// workMember says that it is ready, and carries out orders until its input ends.
+func (t Task) workMember(ctx context.Context, in *json.Decoder, out *json.Encoder) error {
+	locker, err := redlock.Dial(t.Addrs, redlock.Config{TTL: t.TTL})
+	if err != nil {
+		return err
+	}
+	if _, ok := any(locker).(withSpread); !ok {
+		return errors.New("this version of the library has no Spread")
+	}
+	if err := Retry(ctx, locker.Init); err != nil {
+		return err
+	}
+	m := &member{}
+	for key := range t.Keys {
+		m.keys = append(m.keys, strconv.Itoa(key))
+	}
+	var order Order
+	if err := errors.Join(out.Encode("ready"), in.Decode(&order)); err != nil {
+		return err
+	}
+	ctx, leave := context.WithCancel(ctx)
+	defer leave()
+	go m.spread(ctx, locker) // at the latest, it ends with the process
+	for {
+		endProfile, err := t.beginProfile("-" + order.Stage)
+		if err != nil {
+			return err
+		}
+		for stage := order.Stage; err == nil && order.Stage == stage; {
+			if order.Leave {
+				leave()
+			}
+			if err = m.report(out); err == nil {
+				err = in.Decode(&order)
+			}
+		}
+		if err := errors.Join(err, endProfile()); err != nil {
+			return err
+		}
+	}
+}
+
+// spread is the main function of a service.
+func (m *member) spread(ctx context.Context, locker *redlock.Locker) {
+	list := func(context.Context) ([]string, error) { return slices.Clone(m.keys), nil }
+	err := any(locker).(withSpread).Spread(ctx, "tenants/", list, m.serve)
+	_ = locker.Close()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.left = true
+	m.err = err
+}
+
+// serve is the function of a key. It does nothing, and returns as soon as it has to.
+func (m *member) serve(ctx context.Context, name string) error {
+	key, err := strconv.Atoi(name)
+	if err != nil {
+		return err
+	}
+	m.note(Event{Key: key, Begun: true, At: Now()})
+	<-ctx.Done()
+	m.note(Event{Key: key, At: Now()})
+	return nil
+}
+
+func (m *member) note(e Event) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.events = append(m.events, e)
+}
+
+// report sends a [Report], or returns the error of Spread.
+func (m *member) report(out *json.Encoder) error {
+	r := Report{CPU: load.ProcessorTime(), Memory: load.Memory()}
+	m.mu.Lock()
+	r.Events, m.events = m.events, nil
+	r.Left = m.left
+	err := m.err
+	m.mu.Unlock()
+	if err != nil {
+		return err
+	}
+	return out.Encode(r)
+}

@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"os"
+	"strconv"
 	"strings"
 	"time"
 
@@ -30,15 +31,59 @@ func newList() *cobra.Command {
 
 // list looks for the locks once.
 func (c *call) list(d *inspect.Deployment) result {
-	s, complete := d.List(c.ctx, strings.Join(c.args, ""))
+	prefix := strings.Join(c.args, "")
+	s, complete := d.List(c.ctx, prefix)
 	if !complete {
 		return result{json: s, text: nodesText(s, c.palette), failed: true}
 	}
-	text := keysText(s.Keys, c.palette)
+	var text string
+	if s.Spread != nil {
+		text = spreadText(s.Spread, c.palette)
+	}
+	if s.Spread == nil || len(s.Keys) <= mostSpreadKeys {
+		text += keysText(s.Keys, c.palette)
+	} else {
+		text += entry("Note:", c.palette.bold, "redlock list '"+prefix+"*' shows each lock.")
+	}
 	if s.Unreadable {
 		text += entry("Note:", c.palette.bold, "keys that this Redis user may not read are left out.")
 	}
 	return result{json: s, text: text + countText(s.Keys)}
+}
+
+// mostSpreadKeys is how many locks are shown one by one below their sums.
+const mostSpreadKeys = 10
+
+// spreadText shows how many keys each process has.
+func spreadText(s *inspect.Spread, p palette) string {
+	text := fmt.Sprintf("listed: %d, without an owner: %d, failing: %d\n", s.Listed, s.Unowned, s.Failing)
+	most := 0
+	for _, process := range s.Processes {
+		most = max(most, process.Keys)
+	}
+	for _, process := range s.Processes {
+		says := process.Name
+		switch {
+		case !process.Member:
+			says += "; no member: it leaves, has died, or is another program"
+		case s.ListsDiffer:
+			says += fmt.Sprintf("; lists %d", process.Listed)
+		}
+		if process.Failing > 0 {
+			says += fmt.Sprintf("; failing: %d", process.Failing)
+		}
+		for _, key := range process.FailingKeys {
+			says += ", " + strconv.Quote(key)
+		}
+		if process.Failing > len(process.FailingKeys) {
+			says += ", ..."
+		}
+		text += entry(fmt.Sprintf("  %*d", len(strconv.Itoa(most)), process.Keys), p.bold, says)
+	}
+	if s.ListsDiffer {
+		text += entry("Warning:", p.bold, "the lists of these processes differ, so their shares may be unequal.")
+	}
+	return text
 }
 
 // countText is the last line of a list.

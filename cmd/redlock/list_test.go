@@ -1,13 +1,21 @@
 package main
 
 import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/alicebob/miniredis/v2/server"
 
+	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/redlock"
 )
 
 // A search that takes long says how far it has come; a short one says nothing.
@@ -60,5 +68,101 @@ func TestListOfAnUnclearLock(t *testing.T) {
 		w.expect(w.run("list"), exitPass, `"deploy/eu" unclear`, "c:6379 held by a ticket", "locks: 0, unclear: 1")
 		w.expect(w.run("unlock", "--force", "deploy/*"), exitFail, `one of these: "deploy/eu" unclear`)
 		w.expect(w.run("unlock", "--force", "deploy/eu"), exitPass, "ended the lease of a ticket")
+	})
+}
+
+// spread lets a process share the keys bots/0, bots/1 and so on. Its function fails for those in
+// failing.
+func (w *world) spread(name string, keys int, failing ...string) {
+	d, err := inspect.Dialer(w.dial).Open([]string{"a", "b", "c"}, redlock.Config{Name: name, Logger: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		w.Fatal(err)
+	}
+	defer d.Close()
+	l, err := d.Dial()
+	if err != nil {
+		w.Fatal(err)
+	}
+	w.Cleanup(func() { _ = l.Close() })
+	list := func(context.Context) (all []string, _ error) {
+		for i := range keys {
+			all = append(all, fmt.Sprint(i))
+		}
+		return all, nil
+	}
+	go l.Spread(context.Background(), "bots/", list, func(ctx context.Context, key string) error {
+		if slices.Contains(failing, key) {
+			return errors.New("no login")
+		}
+		<-ctx.Done()
+		return nil
+	})
+}
+
+// The locks of a prefix that processes share are summed up.
+func TestListSumsUp(t *testing.T) {
+	for name, c := range map[string]struct {
+		given func(w *world)
+		want  string // the beginning of the text
+	}{
+		"many keys": {func(w *world) { w.spread("web-2", 40); w.spread("web-1", 40) }, `listed: 40, without an owner: 0, failing: 0
+  20  web-1
+  20  web-2
+Note:  redlock list 'bots/*' shows each lock.
+locks: 40
+`},
+		"the same name": {func(w *world) { w.spread("web", 2); w.spread("web", 2) }, `listed: 2, without an owner: 0, failing: 0
+  1  web
+  1  web
+"bots/0"  held by web`},
+		"no keys": {func(w *world) { w.spread("web-1", 0) }, `listed: 0, without an owner: 0, failing: 0
+  0  web-1
+locks: 0
+`},
+		"failing keys": {func(w *world) { w.spread("web-1", 5, "1", "2", "3", "4") }, `listed: 5, without an owner: 0, failing: 4
+  5  web-1; failing: 4, "bots/1", "bots/2", "bots/3", ...
+`},
+		"another holder": {func(w *world) { w.must("lock", "--name", "ann", "bots/1"); w.spread("web-1", 3) }, `listed: 3, without an owner: 1, failing: 0
+  2  web-1
+  1  a ticket of ann; no member: it leaves, has died, or is another program
+`},
+		"lists differ": {func(w *world) { w.spread("web-1", 3); w.spread("web-2", 0) }, `listed: 3, without an owner: 0, failing: 0
+  3  web-1; lists 3
+  0  web-2; lists 0
+Warning:  the lists of these processes differ, so their shares may be unequal.
+`},
+		"a node is down": {func(w *world) { w.spread("web-1", 1); w.nodes[0].SetFault(memory.Cut) }, `listed: 1, without an owner: 0, failing: 0
+  1  web-1
+`},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(w *world) {
+				c.given(w)
+				time.Sleep(3 * redlock.DefaultTTL)
+				if got := w.must("list", "bots/") + "\n"; !strings.HasPrefix(got, c.want) {
+					w.Errorf("got\n%s\nwant\n%s", got, c.want)
+				}
+			})
+		})
+	}
+}
+
+// With --json, and for a pattern, the list has each lock of a prefix that processes share.
+func TestListOfManySharedKeys(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.spread("web-1", 20, "7")
+		time.Sleep(redlock.DefaultTTL)
+		var got struct {
+			Keys   []inspect.Key
+			Spread json.RawMessage
+		}
+		const want = `{"listed":20,"unowned":0,"failing":1,"lists_differ":false,"processes":` +
+			`[{"name":"web-1","member":true,"keys":20,"listed":20,"failing":1,"failing_keys":["bots/7"]}]}`
+		if err := json.Unmarshal([]byte(w.must("list", "--json", "bots/")), &got); err != nil || len(got.Keys) != 20 || string(got.Spread) != want {
+			w.Errorf("got %d keys and %s, %v", len(got.Keys), got.Spread, err)
+		}
+		if text := w.must("list", "bots/*"); strings.Count(text, "held by web-1") != 20 {
+			w.Errorf("got %s", text)
+		}
 	})
 }

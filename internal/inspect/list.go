@@ -35,7 +35,8 @@ func matches(prefix, key string) bool {
 
 // List returns the locks that a majority of the nodes has for one holder, or may have, and whose
 // keys begin with prefix or match it as a pattern. The list is complete if a majority has shown all
-// the keys that the Redis user may read. Other nodes have a Warning or an Error.
+// the keys that the Redis user may read. Other nodes have a Warning or an Error. If processes share
+// the keys of exactly this prefix, the result also has a Spread.
 func (d *Deployment) List(ctx context.Context, prefix string) (s Status, complete bool) {
 	members, all := d.group.Check(ctx)
 	s = d.status(members, all)
@@ -76,6 +77,9 @@ func (d *Deployment) List(ctx context.Context, prefix string) (s Status, complet
 				s.Keys = append(s.Keys, k)
 			}
 		}
+	}
+	if prefix != "" && members.Rule.Won(shown) {
+		s.Spread = sumUp(prefix, d.members(ctx, members.Rule, s.Nodes, prefix), s.Keys)
 	}
 	return s, members.Rule.Won(shown) && ctx.Err() == nil
 }

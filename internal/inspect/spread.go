@@ -1,0 +1,108 @@
+package inspect
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// Spread is how the processes that call Locker.Spread with one prefix share its keys.
+type Spread struct {
+	Listed      int       `json:"listed"`  // keys in the longest list of a member
+	Unowned     int       `json:"unowned"` // listed keys that no member has
+	Failing     int       `json:"failing"` // keys that fail again and again
+	ListsDiffer bool      `json:"lists_differ"`
+	Processes   []Process `json:"processes"` // members first, each kind sorted by name
+}
+
+// Process is one that shares the keys of a prefix, or has such keys.
+type Process struct {
+	Name string `json:"name"`
+	// Member is false for a process that leaves or has died, and for other holders of such keys.
+	Member      bool     `json:"member"`
+	Keys        int      `json:"keys"`   // that it has
+	Listed      int      `json:"listed"` // keys in its list
+	Failing     int      `json:"failing"`
+	FailingKeys []string `json:"failing_keys,omitempty"` // some of them, with the prefix
+}
+
+// members returns the processes that share the keys of prefix; none if no majority of the nodes says
+// who they are. A node that does not say it gets a Warning.
+func (d *Deployment) members(ctx context.Context, rule quorum.Rule, nodes []Node, prefix string) []protocol.Member {
+	var mu sync.Mutex // guards known and answered
+	known := make(map[int][]protocol.Member)
+	var answered quorum.Set
+	var all sync.WaitGroup
+	for i := range nodes {
+		n := &nodes[i]
+		if n.refusal != "" {
+			continue
+		}
+		all.Go(func() {
+			members, err := node.ReadMembers(ctx, n.at.Client(), prefix)
+			if err != nil {
+				n.Warning = cmp.Or(n.Warning, "does not show who shares the keys: "+node.Explain(err, d.cfg.Timeout).Error())
+				return
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			known[n.at.Index] = members
+			answered = answered.With(n.at.Index)
+		})
+	}
+	all.Wait()
+	if !rule.Won(answered) {
+		return nil
+	}
+	return protocol.AgreedMembers(rule, known)
+}
+
+// sumUp returns how members share the locks of a prefix; nil if there are no members.
+func sumUp(prefix string, members []protocol.Member, locks []Key) *Spread {
+	if len(members) == 0 {
+		return nil
+	}
+	held := make(map[string]int) // by the name of the holder
+	for _, k := range locks {
+		if holder := cmp.Or(k.Holder, k.perhaps.Holder); holder != "" {
+			held[holder]++
+		}
+	}
+	named := make(map[string]int) // how many members have each name
+	for _, m := range members {
+		named[m.Name]++
+	}
+	s := &Spread{}
+	owned := 0
+	for _, m := range members {
+		p := Process{Name: m.Name, Member: true, Keys: held[m.Name], Listed: m.Listed, Failing: m.Failing}
+		if named[m.Name] > 1 { // the locks do not tell them apart
+			p.Keys = m.Owned
+		}
+		for _, key := range m.FailingKeys {
+			p.FailingKeys = append(p.FailingKeys, prefix+key)
+		}
+		s.Processes = append(s.Processes, p)
+		s.Listed = max(s.Listed, m.Listed)
+		s.Failing += m.Failing
+		s.ListsDiffer = s.ListsDiffer || m.List != members[0].List
+		owned += p.Keys
+	}
+	s.Unowned = max(0, s.Listed-owned)
+	var others []Process
+	for name, keys := range held {
+		if named[name] == 0 {
+			others = append(others, Process{Name: name, Keys: keys})
+		}
+	}
+	byName := func(a, b Process) int { return cmp.Compare(a.Name, b.Name) }
+	slices.SortStableFunc(s.Processes, byName)
+	slices.SortFunc(others, byName)
+	s.Processes = append(s.Processes, others...)
+	return s
+}

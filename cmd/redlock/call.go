@@ -16,9 +16,9 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// call is one call of a verb that uses a user's own nodes. All such verbs but run share this frame:
-// the same flags, --json beside text, a line on stderr when they wait, and output that an interrupt
-// can end.
+// call is one call of a verb that uses a user's own nodes. All such verbs but run and spread
+// share this frame: the same flags, --json beside text, a line on stderr when they wait, and output
+// that an interrupt can end.
 type call struct {
 	ctx   context.Context // ends at an interrupt
 	verb  string          // such as "lock"

@@ -185,3 +185,37 @@ func TestUnitAndCrontabInDocs(t *testing.T) {
 		}
 	}
 }
+
+// The unit for redlock spread in the docs starts a worker for each line. It ends them and counts as
+// stopped when only its main process gets SIGTERM, as with KillMode=mixed.
+func TestSpreadUnitInDocs(t *testing.T) {
+	run, _ := startReadersNodes(t)
+	unit := regexp.MustCompile(`\nExecStart=/usr/local/bin/(redlock spread .*)\nKillMode=mixed\n`).FindStringSubmatch(read(t, "../../docs/command.md"))
+	if unit == nil {
+		t.Fatal("docs/command.md has no such unit")
+	}
+	dir := t.TempDir()
+	for name, text := range map[string]string{"bots": "ada\n", "bot": "#!/bin/sh\necho $1 $$; exec sleep 600\n"} {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o700); err != nil {
+			t.Fatal(err)
+		}
+	}
+	service := exec.Command("sh", "-c", "exec "+strings.NewReplacer("/etc", dir, "/usr/local/bin", dir).Replace(unit[1]))
+	stdout, err := service.StdoutPipe()
+	if err == nil {
+		err = service.Start()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	var line string
+	var worker int
+	if _, err := fmt.Fscanln(stdout, &line, &worker); err != nil || line != "ada" {
+		t.Errorf("got a worker for %q, %v", line, err)
+	}
+	run("redlock list orders/bots/ | grep '^  1  bot@'")
+	_ = service.Process.Signal(syscall.SIGTERM)
+	if err := service.Wait(); err != nil || syscall.Kill(worker, 0) == nil {
+		t.Errorf("got %v, want exit code 0, and no worker", err)
+	}
+}

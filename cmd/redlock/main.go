@@ -29,7 +29,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// Exit codes of all verbs but run.
+// Exit codes of all verbs but run and spread.
 const (
 	exitPass    = 0
 	exitFail    = 1
@@ -45,7 +45,7 @@ func run() int {
 	logging.Disable() // go-redis writes failed dials to stderr
 	// A closed stdout, as in redlock demo | head, must not end the process: nodes would be left.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
-	if len(os.Args) > 1 && os.Args[1] == runVerb { // package runner passes signals on to the command
+	if len(os.Args) > 1 && runsCommands(os.Args[1]) { // package runner passes signals on to the command
 		return execute(context.Background(), os.Args[1:], os.Stdout, os.Stderr)
 	}
 	// A script's background job ignores SIGINT, and what nohup starts ignores SIGHUP.
@@ -60,6 +60,9 @@ func run() int {
 	})
 	return execute(ctx, os.Args[1:], os.Stdout, os.Stderr)
 }
+
+// runsCommands reports whether a verb runs commands of the user, by package runner.
+func runsCommands(verb string) bool { return verb == runVerb || verb == spreadVerb }
 
 // execute runs one command line and returns the exit code.
 func execute(ctx context.Context, args []string, stdout, stderr io.Writer) int {
@@ -81,7 +84,7 @@ func execute(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	end, understood := errors.AsType[*exitError](err)
 	if !understood {
 		fmt.Fprintf(stderr, "redlock: %s%s\nredlock: see %s --help\n", message(err), suggestion(cmd, err), cmd.CommandPath())
-		if cmd.Name() == runVerb { // 2 may be the exit code of its command
+		if runsCommands(cmd.Name()) { // 2 may be the exit code of its command
 			return runner.CodeUsage
 		}
 		return exitUnknown
@@ -157,7 +160,7 @@ func newRoot() *cobra.Command {
 			return root.RunE(root, args)
 		},
 	})
-	root.AddCommand(newRun(), newDemo(), newBench(), newWorker(benchWorker, bench.Work), newChaos(), newWorker(chaosWorker, chaos.Work), newStatus(), newList(), newLock(), newExtend(), newUnlock(), newDoctor(), newInit(), newNodes(), newVersion())
+	root.AddCommand(newRun(), newSpread(), newDemo(), newBench(), newWorker(benchWorker, bench.Work), newChaos(), newWorker(chaosWorker, chaos.Work), newStatus(), newList(), newLock(), newExtend(), newUnlock(), newDoctor(), newInit(), newNodes(), newVersion())
 	root.CompletionOptions.SetDefaultShellCompDirective(cobra.ShellCompDirectiveNoFileComp)
 	return root
 }

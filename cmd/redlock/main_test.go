@@ -30,7 +30,7 @@ func TestMain(m *testing.M) {
 	_ = flag.Set("test.parallel", "8") // the scripts mostly wait
 	testscript.Main(m, map[string]func(){"redlock": func() {
 		verb, _, err := newRoot().Find(os.Args[1:])
-		tries := verb.Name() != setVerb && (verb.Name() != "run" || slices.Contains(os.Args, "-n"))
+		tries := verb.Name() != setVerb && verb.Name() != spreadVerb && (verb.Name() != "run" || slices.Contains(os.Args, "-n"))
 		if err == nil && tries && verb.Flags().Lookup("node-timeout") != nil {
 			os.Args = slices.Insert(os.Args, 2, "--node-timeout=5s") // what a script gives counts more
 		}

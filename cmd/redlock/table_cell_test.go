@@ -56,6 +56,9 @@ type cell struct {
 	changed      bool      // the nodes are b, c and d
 	said         string    // what the operation's error says
 
+	rivalLeaves func()      // ends the rival's call of Spread; nil: there is none
+	rivalWorks  atomic.Bool // the function of that call runs
+
 	troubled  string             // the names of the nodes that a trouble has struck
 	otherKeys map[nodeKey]string // the keys of other programs, with what describe has returned
 }

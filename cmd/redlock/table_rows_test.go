@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path"
 	"slices"
 	"time"
 
@@ -90,6 +91,55 @@ func leader(c *cell) error {
 	owner, err := c.locker().Leader(c.Context(), tableKey)
 	if err == nil && owner != c.rivalsLease.Owner() {
 		c.Errorf("got the leader %q, want %q", owner, c.rivalsLease.Owner())
+	}
+	return err
+}
+
+func holder(c *cell) error {
+	got, err := c.locker().Holder(c.Context(), tableKey)
+	want := ""
+	if c.rivalsLease != nil {
+		want = c.rivalsLease.Owner()
+	}
+	if err == nil && (got.Owner != want || (got.Name == "") != (want == "")) {
+		c.Errorf("got the holder %+v, want the owner %q", got, want)
+	}
+	return err
+}
+
+// spreadTableKey calls Spread with a list that has only tableKey.
+func spreadTableKey(ctx context.Context, l *redlock.Locker, fn func(ctx context.Context) error) error {
+	prefix, key := path.Split(tableKey)
+	list := func(context.Context) ([]string, error) { return []string{key}, nil }
+	return l.Spread(ctx, prefix, list, func(ctx context.Context, _ string) error { return fn(ctx) })
+}
+
+// spread shares the key until its function has run once. A rival that shares it leaves meanwhile.
+// Spread only logs why it gets no key: so the error is that of a check of the nodes.
+func spread(c *cell) error {
+	if c.rivalLeaves != nil {
+		time.AfterFunc(waitTime, c.rivalLeaves)
+	}
+	ctx, leave := context.WithTimeout(c.Context(), outageTime+redlock.DefaultTTL)
+	defer leave()
+	ran := false
+	c.need(spreadTableKey(ctx, c.locker(), func(ctx context.Context) error {
+		if c.rivalWorks.Load() {
+			c.Error("the function of the rival has not returned")
+		}
+		if c.rivalLeaves != nil {
+			c.rivalLeaves() // or it would take the key back
+		}
+		ran = true
+		defer leave()
+		return c.work(ctx)
+	}))
+	if ran {
+		return nil
+	}
+	err := check(c)
+	if err == nil {
+		c.Fatal("the function has not run, although the nodes grant locks")
 	}
 	return err
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
@@ -61,6 +62,29 @@ var (
 	rivalsBriefly = state{make: func(c *cell) {
 		c.lockAsRival()
 		c.releasesSoon = true
+	}}
+
+	// rivalSpreads: another process has the lock by Spread, and its function takes a while to end.
+	rivalSpreads = state{make: func(c *cell) {
+		ctx, leave := context.WithCancel(c.Context())
+		c.rivalLeaves = leave
+		var spreading sync.WaitGroup
+		c.Cleanup(spreading.Wait)
+		began := make(chan struct{})
+		begin := sync.OnceFunc(func() { close(began) })
+		spreading.Go(func() {
+			_ = spreadTableKey(ctx, c.rival, func(ctx context.Context) error {
+				c.rivalWorks.Store(true)
+				defer c.rivalWorks.Store(false)
+				begin()
+				<-ctx.Done()
+				if redlock.FromContext(ctx).Err() == nil {
+					time.Sleep(waitTime / 10)
+				}
+				return nil
+			})
+		})
+		<-began
 	}}
 
 	// othersRead: two other processes have the lock as readers.

@@ -58,6 +58,10 @@ var operations = []operation{
 	{name: "Semaphore.TryAcquire", on: slot, given: free, do: try, then: leased, bears: twoNodes, failed: free},
 	{name: "Locker.Elect", given: free, do: elect, then: free, bears: twoNodes, failed: free},
 	{name: "Locker.Leader", given: rivals, do: leader, then: rivals, bears: twoNodes, failed: rivals},
+	{name: "Locker.Holder", given: rivals, do: holder, then: rivals, bears: twoNodes, failed: rivals},
+	{name: "Locker.Holder, nobody", given: free, do: holder, then: free, bears: twoNodes, failed: free},
+	{name: "Locker.Spread", given: free, do: spread, then: free, bears: twoNodes, failed: free},
+	{name: "Locker.Spread, from another process", given: rivalSpreads, do: spread, then: free, bears: twoNodes, failed: free},
 	{name: "Locker.Once", given: free, do: once, then: finished, bears: twoNodes, failed: finishedOrFree},
 	{name: "Locker.Once, has run", given: finished, do: once, want: redlock.ErrHeld, then: finished, bears: allNodes, failed: finished},
 
@@ -297,7 +301,7 @@ var withoutRow = map[string][]string{
 		"redlock " + chaosWorker,
 	},
 	"it takes signals and starts processes, which fake time does not allow; each of its calls has a row": {
-		"redlock run",
+		"redlock run", "redlock spread",
 	},
 }
 

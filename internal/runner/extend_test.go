@@ -138,7 +138,7 @@ func TestMessages(t *testing.T) {
 		m := newMessages(func(line string) {
 			<-unblock
 			got = append(got, line)
-		})
+		}, maxMessages)
 		for i := range 1 + maxMessages + 3 {
 			m.add(fmt.Sprint(i))
 			synctest.Wait()

@@ -3,6 +3,8 @@ package runner
 import (
 	"errors"
 	"fmt"
+	"os"
+	"os/signal"
 	"sync"
 	"time"
 
@@ -10,7 +12,7 @@ import (
 )
 
 const (
-	maxMessages = 64 // that wait to be written; further ones are dropped
+	maxMessages = 64 // of one command, that wait to be written
 	// lastWords is how long a process that is about to exit waits for its standard error.
 	lastWords = time.Second
 )
@@ -19,6 +21,7 @@ const (
 // command waits for a standard error that nobody reads. It is safe for concurrent use.
 type messages struct {
 	write func(line string)
+	most  int // lines that may wait; further ones are dropped
 
 	mu      sync.Mutex
 	waiting []string      // guarded by mu
@@ -26,13 +29,15 @@ type messages struct {
 	written chan struct{} // guarded by mu; closed when the goroutine ends; nil: there is none
 }
 
-func newMessages(write func(line string)) *messages { return &messages{write: write} }
+func newMessages(write func(line string), most int) *messages {
+	return &messages{write: write, most: most}
+}
 
 // add queues a line. It does not block.
 func (m *messages) add(line string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if len(m.waiting) == maxMessages {
+	if len(m.waiting) == m.most {
 		m.dropped++
 		return
 	}
@@ -80,6 +85,10 @@ func (m *messages) flush() bool {
 		return false
 	}
 }
+
+// outliveStderr keeps a standard error whose reader has gone from ending this process, and so its
+// commands.
+func outliveStderr() { signal.Notify(make(chan os.Signal, 1), unix.SIGPIPE) }
 
 // stderrBlocks reports whether standard error has had no room for a line for lastWords.
 func stderrBlocks() bool {

@@ -15,4 +15,6 @@ func self() (string, error) { return os.Executable() }
 
 func adoptOrphans() {} // watchdog.watch kills what the command leaves in its group
 
+func endedChild() int { return 0 } // no orphan becomes a child of this process
+
 func leader() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }

@@ -1,0 +1,209 @@
+package runner
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf16"
+	"unicode/utf8"
+
+	"golang.org/x/sys/unix"
+)
+
+// This file reads the list of redlock spread from a command.
+
+const (
+	maxListBytes = 16 << 20
+	maxComplaint = 300 // bytes of the command's standard error that a message shows
+	// remindEvery is how often the same failure of the command is said.
+	remindEvery = time.Minute
+)
+
+// list is a command that prints a list. It is not safe for concurrent use.
+type list struct {
+	command string // for /bin/sh
+	timeout time.Duration
+	log     func(line string)
+
+	known   bool      // the command has once printed a list
+	empty   bool      // the last list was
+	failure string    // why the last try has failed; empty if it has not
+	said    time.Time // when failure was last said
+}
+
+// errListCannotRun is returned when the shell cannot run the command, and never could.
+var errListCannotRun = errors.New("--list cannot be run")
+
+// read returns the lines of the list. It tells the user when that fails, and when it works again.
+func (l *list) read(ctx context.Context) ([]string, error) {
+	var complaint tail
+	output, err := l.run(ctx, &complaint)
+	var lines []string
+	if err == nil {
+		lines, err = parseList(output)
+	}
+	switch {
+	case ctx.Err() != nil:
+		return nil, ctx.Err()
+	case cannotRun(err) && !l.known:
+		return nil, fmt.Errorf("%w: %v%s", errListCannotRun, err, complaint.suffix())
+	case err != nil:
+		l.sayFailure(err, complaint.suffix())
+		return nil, err
+	}
+	if l.failure != "" {
+		l.log("--list works again")
+	}
+	if len(lines) == 0 && !l.empty {
+		l.log("the list is empty")
+	}
+	l.known = true
+	l.empty = len(lines) == 0
+	l.failure = ""
+	return lines, nil
+}
+
+// cannotRun reports whether the shell has said that it cannot find or execute a command.
+func cannotRun(err error) bool {
+	exit, ok := errors.AsType[*exec.ExitError](err)
+	return ok && (exit.ExitCode() == CodeCannotRun || exit.ExitCode() == CodeNotFound)
+}
+
+// sayFailure says why there is no new list, unless it has just said the same.
+func (l *list) sayFailure(err error, complaint string) {
+	if err.Error() == l.failure && time.Since(l.said) < remindEvery {
+		return
+	}
+	l.failure = err.Error()
+	l.said = time.Now()
+	meanwhile := "the last list still counts"
+	if !l.known {
+		meanwhile = "no worker runs here until it works"
+	}
+	l.log(fmt.Sprintf("--list has failed, and %s: %v%s", meanwhile, err, complaint))
+}
+
+// run returns what the command prints. If the command takes too long or prints too much, its
+// process group is killed.
+func (l *list) run(ctx context.Context, stderr io.Writer) ([]byte, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, l.timeout, fmt.Errorf("it has not ended within %v: see --list-timeout", l.timeout))
+	defer cancel()
+	read, write, err := os.Pipe()
+	if err != nil {
+		return nil, err
+	}
+	defer read.Close()
+	cmd := exec.Command("/bin/sh", "-c", l.command)
+	cmd.Stdout, cmd.Stderr = write, stderr
+	cmd.WaitDelay = time.Second // ssh may leave a process behind that keeps its standard error
+	// Without a terminal, a command that asks for a password fails at once, and says so.
+	cmd.SysProcAttr = leader()
+	cmd.SysProcAttr.Setpgid, cmd.SysProcAttr.Setsid = false, true
+	err = startChild(cmd)
+	_ = write.Close()
+	if err != nil {
+		return nil, err
+	}
+	kill := func() {
+		_ = unix.Kill(-cmd.Process.Pid, unix.SIGKILL)
+		_ = read.SetReadDeadline(time.Now()) // a process may have left the group
+	}
+	defer context.AfterFunc(ctx, kill)()
+	output, readErr := io.ReadAll(io.LimitReader(read, maxListBytes+1))
+	tooLong := len(output) > maxListBytes
+	if tooLong {
+		kill()
+	}
+	err = waitChild(cmd)
+	switch {
+	case tooLong:
+		return nil, fmt.Errorf("it has printed more than %d MiB", maxListBytes>>20)
+	case ctx.Err() != nil:
+		return nil, context.Cause(ctx)
+	case err != nil && !errors.Is(err, exec.ErrWaitDelay):
+		return nil, err
+	}
+	return output, readErr
+}
+
+// tail keeps the last maxComplaint bytes that are written to it.
+type tail []byte
+
+func (t *tail) Write(p []byte) (int, error) {
+	all := append(*t, p...)
+	*t = all[max(0, len(all)-maxComplaint):]
+	return len(p), nil
+}
+
+// suffix returns the text in one line, for the end of a message; "" if there is no text.
+func (t tail) suffix() string {
+	words := strings.FieldsFunc(string(t), func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
+	if len(words) == 0 {
+		return ""
+	}
+	return ": " + strings.Join(words, " ")
+}
+
+// parseList returns the lines of a text, each once, without the blanks and byte-order marks around
+// them, and without those that are empty.
+//
+// It refuses what is no text in UTF-8 or UTF-16. If it guessed, two hosts could take the same line
+// for two keys.
+func parseList(raw []byte) ([]string, error) {
+	text, err := decode(raw)
+	if err != nil {
+		return nil, err
+	}
+	text = strings.TrimSuffix(text, "\x1a") // copy of Windows ends a file with ^Z
+	text = strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(text)
+	var lines []string
+	seen := make(map[string]bool)
+	number := 0
+	for line := range strings.Lines(text) {
+		number++
+		line = strings.TrimFunc(line, isBlank)
+		switch {
+		case !utf8.ValidString(line) || strings.Contains(line, "\x00"):
+			return nil, fmt.Errorf("line %d is no text in UTF-8: save the list as UTF-8", number)
+		case strings.ContainsFunc(line, isControl):
+			return nil, fmt.Errorf("line %d has a control character: %.40q", number, line)
+		case line != "" && !seen[line]:
+			seen[line] = true
+			lines = append(lines, strings.Clone(line)) // a worker must not keep the whole text
+		}
+	}
+	return lines, nil
+}
+
+// isBlank reports whether a character around a line is left out. Files that were joined have
+// byte-order marks in the middle, and text from a web page has spaces without width.
+func isBlank(r rune) bool { return unicode.IsSpace(r) || r == '\ufeff' || r == '\u200b' }
+
+func isControl(r rune) bool { return unicode.IsControl(r) && r != '\t' }
+
+// decode converts a text that begins with a byte-order mark of UTF-16. Other texts stay as they are.
+func decode(raw []byte) (string, error) {
+	var order binary.ByteOrder
+	switch {
+	case bytes.HasPrefix(raw, []byte("\xfe\xff")):
+		order = binary.BigEndian
+	case bytes.HasPrefix(raw, []byte("\xff\xfe")):
+		order = binary.LittleEndian
+	default:
+		return string(raw), nil
+	}
+	if len(raw)%2 != 0 {
+		return "", errors.New("it has printed UTF-16 with half a character: save the list as UTF-8")
+	}
+	units := make([]uint16, len(raw)/2)
+	_, _ = binary.Decode(raw, order, units) // there is enough
+	return string(utf16.Decode(units)), nil
+}

@@ -1,0 +1,231 @@
+package runner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/exec"
+	"os/signal"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// SpreadSpec is what to run for each line of a list.
+type SpreadSpec struct {
+	Prefix      string        // the key of a line is Prefix and the line
+	List        string        // a line for /bin/sh that prints the list
+	ListTimeout time.Duration // after which List is killed
+
+	Argv []string // the worker and its arguments; the line follows them
+	// Grace is the time from Signal to SIGKILL for a worker that has to end while its lease goes on.
+	Grace time.Duration
+	Quiet bool // do not say when workers begin, and when they end as they were asked to
+
+	// As in [Spec].
+	Stop      string
+	Signal    syscall.Signal
+	KillAfter time.Duration
+}
+
+const (
+	// startEvery is the least time between the starts of two workers. If hundreds of processes began
+	// together, this process would get no processor time for the leases of the others.
+	startEvery = 10 * time.Millisecond
+	// maxSpreadMessages is how many lines may wait to be written: all workers may end together.
+	maxSpreadMessages = 4096
+)
+
+// Spread runs a worker for each line of a list, in one of the processes that call Spread with the
+// same prefix: see [redlock.Locker.Spread]. A worker is ended as the command of [Run] is, and also
+// when another process takes its key over, or its line leaves the list.
+//
+// After SIGHUP, SIGINT, SIGQUIT or SIGTERM, the process hands its keys over, and Spread returns 0.
+// After a second one, it ends all workers without waiting for successors. log and the results are
+// as for Run. Spread may be called once in a process.
+func Spread(addrs []string, cfg redlock.Config, spec SpreadSpec, log func(line string)) (code int, err error) {
+	messages := newMessages(log, maxSpreadMessages)
+	outliveStderr()
+	s := &spread{SpreadSpec: spec, log: messages.add, cfg: cfg, runs: make(map[string]*run)}
+	code, err = s.run(addrs)
+	if !messages.flush() || err != nil && stderrBlocks() {
+		err = nil
+	}
+	return code, err
+}
+
+// spread is one call of [Spread].
+type spread struct {
+	SpreadSpec
+	log    func(line string) // it does not block
+	cfg    redlock.Config
+	path   string          // of the worker
+	steps  []step          // for a worker whose lease runs out
+	starts *time.Ticker    // each tick lets one worker start
+	hurry  context.Context // ends when all workers have to end at once
+
+	mu   sync.Mutex
+	runs map[string]*run // guarded by mu; by the key of their lock
+}
+
+// run does the work of [Spread].
+func (s *spread) run(addrs []string) (code int, err error) {
+	if s.steps, err = newSteps(Spec{Signal: s.Signal, KillAfter: s.KillAfter}, s.cfg); err != nil {
+		return CodeUsage, err
+	}
+	if s.path, err = exec.LookPath(s.Argv[0]); err != nil {
+		return startCode(err), err
+	}
+	s.cfg.Observer = s.observer()
+	s.cfg.Logger = slog.New(libraryLog{Handler: slog.DiscardHandler, log: s.log})
+	locker, err := redlock.Dial(addrs, s.cfg)
+	if err != nil {
+		return CodeUsage, err
+	}
+	defer locker.Close() // a node that does not answer drops the keys after the TTL
+	reserveThreads()
+	s.starts = time.NewTicker(startEvery)
+	defer s.starts.Stop()
+
+	member, leave := context.WithCancelCause(context.Background())
+	defer leave(nil)
+	var hurry context.CancelFunc
+	s.hurry, hurry = context.WithCancel(context.Background())
+	defer hurry()
+	signals := make(chan os.Signal, 16)
+	signal.Notify(signals, slices.DeleteFunc(slices.Clone(forwarded), signal.Ignored)...) // as with nohup
+	defer signal.Stop(signals)
+
+	lines := &list{command: s.List, timeout: s.ListTimeout, log: s.log}
+	read := func(ctx context.Context) ([]string, error) {
+		all, err := lines.read(ctx)
+		if errors.Is(err, errListCannotRun) {
+			leave(err)
+		}
+		return all, err
+	}
+	ended := make(chan error, 1)
+	go func() { ended <- locker.Spread(member, s.Prefix, read, s.work) }()
+	if err := s.await(ended, signals, func() { leave(nil) }, hurry); err != nil {
+		return CodeUsage, errors.New(strings.TrimPrefix(text(err), "spread: ")) // an invalid prefix
+	}
+	if why := context.Cause(member); errors.Is(why, errListCannotRun) {
+		return CodeUsage, why
+	}
+	return 0, nil
+}
+
+// await returns what ended gets. Meanwhile it acts on signals, and reaps orphans.
+func (s *spread) await(ended <-chan error, signals <-chan os.Signal, leave, hurry func()) error {
+	reap := time.NewTicker(time.Second)
+	defer reap.Stop()
+	var leaving time.Time // since then
+	for {
+		select {
+		case err := <-ended:
+			return err
+		case <-reap.C:
+			reapOrphans()
+		case got := <-signals:
+			name := unix.SignalName(got.(syscall.Signal))
+			switch {
+			case got != unix.SIGQUIT && !slices.Contains(endings, got):
+				s.forward(got)
+			case leaving.IsZero():
+				leaving = time.Now()
+				s.log(name + ": handing the workers over; a second signal ends them at once")
+				leave()
+			// timeout(1) sends its signal twice, and a terminal that is closed may do so with SIGHUP.
+			case time.Since(leaving) > passTime && got != unix.SIGHUP && s.hurry.Err() == nil:
+				s.log(name + ": ending all workers")
+				hurry()
+			}
+		}
+	}
+}
+
+// forward passes a signal on to all workers.
+func (s *spread) forward(got os.Signal) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, r := range s.runs {
+		r.worker.pass(got)
+	}
+}
+
+// observer returns what takes the library's events, and gives each to the run of its key.
+func (s *spread) observer() *redlock.Observer {
+	var unusable sync.Once
+	return &redlock.Observer{
+		Answered: func(_ context.Context, a redlock.Answer) {
+			if r := s.runOf(a.Key); r != nil {
+				r.extensions.answered(a)
+			}
+			if why := whyUnusable(a); why != "" {
+				unusable.Do(func() { s.log(why) })
+			}
+		},
+		Extended: func(_ context.Context, e redlock.Extended) {
+			if r := s.runOf(e.Key); r != nil {
+				r.extensions.decided(e.Err)
+			}
+		},
+	}
+}
+
+// runOf returns the run under the lock of a key, or nil.
+func (s *spread) runOf(key string) *run {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.runs[key]
+}
+
+// register lets a run get events and signals, until remove is called.
+func (s *spread) register(r *run) (remove func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.runs[r.lease.Key()] = r
+	return func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		delete(s.runs, r.lease.Key())
+	}
+}
+
+// libraryLog shows what the library logs, such as a node that is down, each in one line.
+type libraryLog struct {
+	slog.Handler
+	log func(line string)
+}
+
+// saidHere begin the library's messages about what this package says itself, and for each key.
+var saidHere = []string{"list fails", "list works again", "failed, ", "more keys have failed", "leases lost"}
+
+func (libraryLog) Enabled(_ context.Context, level slog.Level) bool { return level >= slog.LevelInfo }
+
+func (l libraryLog) Handle(_ context.Context, r slog.Record) error {
+	line := strings.TrimPrefix(strings.TrimPrefix(r.Message, "redlock: "), "spread: ")
+	if slices.ContainsFunc(saidHere, func(start string) bool { return strings.HasPrefix(line, start) }) {
+		return nil
+	}
+	var values []string
+	r.Attrs(func(a slog.Attr) bool {
+		if a.Key != "prefix" { // there is only one
+			values = append(values, fmt.Sprintf("%s: %v", a.Key, a.Value))
+		}
+		return true
+	})
+	if len(values) > 0 {
+		line += " (" + strings.Join(values, ", ") + ")"
+	}
+	l.log(line)
+	return nil
+}

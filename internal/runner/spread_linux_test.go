@@ -1,0 +1,414 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"golang.org/x/sys/unix"
+
+	"github.com/quorumlock/quorumlock/internal/inspect"
+	"github.com/quorumlock/quorumlock/internal/testbed"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+const spreadTTL = 4 * time.Second
+
+// spreadTask makes this test binary call Spread, as redlock spread does.
+type spreadTask struct {
+	Addrs []string
+	Spec  SpreadSpec
+}
+
+func spreadAsHost(task string) int {
+	var todo spreadTask
+	if err := json.Unmarshal([]byte(task), &todo); err != nil {
+		panic(err)
+	}
+	code, err := Spread(todo.Addrs, redlock.Config{TTL: spreadTTL}, todo.Spec, func(line string) { fmt.Fprintln(os.Stderr, line) })
+	if err != nil {
+		fmt.Fprintln(os.Stderr, err)
+	}
+	return code
+}
+
+// fleet is the hosts of one test, each a process, with their list and what their workers have noted.
+type fleet struct {
+	t     *testing.T
+	nodes *testbed.Bed
+	dir   string
+	spec  SpreadSpec
+}
+
+// workerStart begins the script of each worker. All processes of a worker have the lock of a file,
+// which the kernel releases when the last one has ended.
+const workerStart = `note() { echo "$1 $HOST $$ $REDLOCK_LINE" >>events; }
+exec 9>>"lock $1"
+flock -n 9 || note overlap
+`
+
+// Scripts of workers.
+const (
+	// polite takes a while to end.
+	polite = `trap 'note asked; sleep 0.3; exit 0' TERM; sleep 600 & note began; wait`
+	// stubborn and its child do not end by SIGTERM.
+	stubborn = `trap '' TERM; sleep 600 & trap 'note asked' TERM; note began; while :; do wait; done`
+)
+
+func newFleet(t *testing.T, nodes *testbed.Bed, script string, lines ...string) *fleet {
+	f := &fleet{t: t, nodes: nodes, dir: t.TempDir()}
+	f.spec = SpreadSpec{
+		Prefix:      f.dir + "/",
+		List:        "cat list",
+		ListTimeout: time.Minute,
+		Argv:        []string{"sh", "-c", workerStart + script, "sh"},
+		Grace:       time.Minute,
+		Signal:      unix.SIGTERM,
+	}
+	f.list(lines...)
+	t.Cleanup(func() {
+		if overlaps := f.events("overlap"); len(overlaps) > 0 {
+			t.Errorf("these began before the worker before them had ended: %v", overlaps)
+		}
+		// The watchdogs of hosts that were killed end these.
+		until(t, "the end of all workers", func() bool { return len(f.workers()) == 0 })
+	})
+	return f
+}
+
+func (f *fleet) list(lines ...string) {
+	next := filepath.Join(f.dir, "next")
+	must(f.t, os.WriteFile(next, []byte(strings.Join(lines, "\n")), 0o600))
+	must(f.t, os.Rename(next, filepath.Join(f.dir, "list")))
+}
+
+// host returns the process of a host, which is not started yet.
+func (f *fleet) host(name string) *process {
+	text, err := json.Marshal(spreadTask{f.nodes.Addrs(), f.spec})
+	must(f.t, err)
+	p := newProcess(f.t, "spread", string(text))
+	p.Dir = f.dir
+	p.Env = append(os.Environ(), "HOST="+name)
+	return p
+}
+
+// join starts a host, and waits until the hosts have these numbers of workers.
+func (f *fleet) join(name, shares string) *process {
+	f.t.Helper()
+	p := f.host(name)
+	must(f.t, p.Start())
+	f.settles(shares)
+	return p
+}
+
+// event is what a worker has noted.
+type event struct {
+	host string
+	pid  int
+	line string
+}
+
+func (f *fleet) events(kind string) (all []event) {
+	text, _ := os.ReadFile(filepath.Join(f.dir, "events"))
+	for line := range strings.Lines(string(text)) {
+		if words := strings.SplitN(strings.TrimSuffix(line, "\n"), " ", 4); len(words) == 4 && words[0] == kind {
+			pid, _ := strconv.Atoi(words[2])
+			all = append(all, event{words[1], pid, words[3]})
+		}
+	}
+	return all
+}
+
+// workers returns those that run.
+func (f *fleet) workers() []event {
+	return slices.DeleteFunc(f.events("began"), func(e event) bool { return !runs(e.pid) })
+}
+
+// settles waits until the hosts have these numbers of workers, such as "a:2 b:2".
+func (f *fleet) settles(want string) {
+	f.t.Helper()
+	until(f.t, fmt.Sprintf("the workers %q", want), func() bool {
+		time.Sleep(20 * time.Millisecond)
+		count := make(map[string]int)
+		for _, e := range f.workers() {
+			count[e.host]++
+		}
+		var got []string
+		for _, host := range slices.Sorted(maps.Keys(count)) {
+			got = append(got, fmt.Sprint(host, ":", count[host]))
+		}
+		return strings.Join(got, " ") == want
+	})
+}
+
+// checkAskedOnce checks that so many workers have got their signal, and none has got it twice.
+func (f *fleet) checkAskedOnce(workers int) {
+	f.t.Helper()
+	asked := f.events("asked")
+	slices.SortFunc(asked, func(a, b event) int { return cmp.Compare(a.pid, b.pid) })
+	if len(asked) != workers || len(slices.Compact(slices.Clone(asked))) != workers {
+		f.t.Errorf("got the signals %v, want one for each of %d workers", asked, workers)
+	}
+}
+
+// A host that joins gets its share, and one that gets SIGTERM hands all over. Each worker has got one
+// signal, and has ended before its successor begins.
+func TestSpreadHandsOver(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, nodes, polite, "1", "2", "3", "4")
+	f.spec.Stop = "touch stopped"
+	a := f.join("a", "a:4")
+	b := f.join("b", "a:2 b:2")
+	f.checkAskedOnce(2)
+	a.signal(unix.SIGTERM)
+	a.exits(0)
+	f.settles("b:4")
+	f.checkAskedOnce(4)
+
+	f.list("1", "2", "3")
+	f.settles("b:3")
+	b.says(`4": ended, as it was asked to`)
+	b.signal(unix.SIGINT)
+	b.exits(0)
+	f.checkAskedOnce(8)
+	if left := f.workers(); len(left) > 0 {
+		t.Errorf("the last host has left %v", left)
+	}
+	if _, err := os.Stat(filepath.Join(f.dir, "stopped")); err == nil {
+		t.Error("the line of --stop has run for a worker that has ended well")
+	}
+}
+
+// Whatever happens to a host, its workers have ended before their successors begin, although they
+// ignore their signal.
+func TestSpreadHostFails(t *testing.T) {
+	t.Parallel()
+	for name, fault := range map[string]func(f *fleet, a *process){
+		"killed":  func(_ *fleet, a *process) { a.signal(unix.SIGKILL) },
+		"stopped": func(_ *fleet, a *process) { a.signal(unix.SIGSTOP) },
+		"killed in a hand-over": func(f *fleet, a *process) {
+			a.signal(unix.SIGTERM)
+			until(f.t, "the signals", func() bool { return len(f.events("asked")) == 2 })
+			a.signal(unix.SIGKILL)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			f := newFleet(t, nodes, `[ $HOST = a ] || { note began; exec sleep 600; }; `+stubborn, "1", "2", "3", "4")
+			f.spec.Stop = `echo "stop $HOST 0 $REDLOCK_LINE" >>events`
+			f.join("b", "b:4")
+			a := f.join("a", "a:2 b:2")
+			fault(f, a)
+			f.settles("b:4")
+			f.checkAskedOnce(2)
+			if stops := slices.DeleteFunc(f.events("stop"), func(e event) bool { return e.host != "a" }); len(stops) != 2 {
+				t.Errorf("got %v from --stop, want that it has run for both workers", stops)
+			}
+			_ = a.Process.Kill()
+		})
+	}
+}
+
+// A worker keeps its key for the whole grace time, also if that is longer than the TTL. Then it is
+// killed, and the line of --stop has ended before the successor begins.
+func TestSpreadGrace(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, nodes, `[ $HOST = a ] || [ -e stopped ] || note overlap; `+stubborn, "1", "2")
+	f.spec.Grace = spreadTTL * 3 / 2
+	f.spec.Stop = "sleep 0.5; touch stopped"
+	a := f.join("a", "a:2")
+	joined := time.Now()
+	f.join("b", "a:1 b:1")
+	if took := time.Since(joined); took < f.spec.Grace {
+		t.Errorf("the worker was replaced after %v", took)
+	}
+	f.checkAskedOnce(1)
+	a.says("SIGKILL to the command: --grace 6s is over")
+}
+
+// A second signal ends all workers, whatever the grace time, also if the line of --stop hangs.
+func TestSpreadSecondSignal(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, nodes, stubborn, "1", "2")
+	f.spec.Grace = time.Hour
+	f.spec.Stop = "while [ -e list ]; do sleep 0.1; done"
+	a := f.join("a", "a:2")
+	a.signal(unix.SIGTERM)
+	a.says("SIGTERM: handing the workers over")
+	time.Sleep(2 * passTime)
+	a.signal(unix.SIGINT)
+	until(t, "the end of redlock", func() bool { return !runs(a.Process.Pid) })
+	a.exits(0)
+	f.checkAskedOnce(2)
+	if _, err := dial(t, nodes).TryLock(t.Context(), f.spec.Prefix+"1"); err != nil {
+		t.Errorf("the key is not free: %v", err)
+	}
+}
+
+// A key that is freed by force ends its own worker, which has the time to end, and no other one.
+func TestSpreadForce(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, nodes, strings.Replace(polite, "exit 0", "note ended; exit 0", 1), "1", "2", "3")
+	a := f.join("a", "a:3")
+	d, err := inspect.Open(nodes.Addrs(), patient)
+	must(t, err)
+	defer d.Close()
+	if _, ended := d.Force(t.Context(), f.spec.Prefix+"2", "ann"); !ended {
+		t.Fatal("the key was not freed")
+	}
+	a.says("unlocked by force by ann")
+	until(t, "a second worker for the key", func() bool { return len(f.events("began")) == 4 })
+	if ended := f.events("ended"); len(ended) != 1 || ended[0].line != "2" {
+		t.Errorf("these have ended well: %v", ended)
+	}
+	f.checkAskedOnce(1)
+}
+
+// Without a majority of the nodes, workers are killed, and none starts. Afterwards all run again.
+func TestSpreadOutage(t *testing.T) {
+	t.Parallel()
+	nodes := breakable(t)
+	f := newFleet(t, nodes, stubborn, "1", "2")
+	a := f.join("a", "a:2")
+	for _, addr := range nodes.Addrs()[:2] {
+		client := redis.NewClient(&redis.Options{Addr: addr})
+		defer client.Close()
+		if client.ClientPause(context.Background(), 2*spreadTTL).Err() != nil {
+			t.Skip("these nodes cannot pause")
+		}
+	}
+	f.settles("")
+	a.says("node is down")
+	a.says(`1": SIGKILL to the command: the lease ends in`)
+	f.settles("a:2")
+	if began := f.events("began"); len(began) != 4 {
+		t.Errorf("got the workers %v, want two before the outage and two after it", began)
+	}
+}
+
+// A worker gets its line as it is, and nothing to read. Neither a worker nor the command of the list
+// has a pipe of a watchdog. SIGUSR1 reaches all workers.
+func TestSpreadWhatAWorkerGets(t *testing.T) {
+	t.Parallel()
+	lines := []string{`$(touch run) 'a  "b" *`, "-n", `c\d;e`}
+	for i := range 17 {
+		lines = append(lines, strconv.Itoa(i))
+	}
+	f := newFleet(t, nodes, `[ $# = 1 -a "x$1" = "x$REDLOCK_LINE" -a -z "$(cat)" -a -n "$REDLOCK_FENCE" ] || note wrong
+		trap 'note usr1' USR1; printf 'began %s %s %s\n' $HOST $$ "$1" >>events; while :; do sleep 600 & wait; done`, lines...)
+	f.spec.List = "ls -l /proc/self/fd >>files; " + f.spec.List
+	a := f.host("a")
+	a.Stdin = strings.NewReader("typed\n")
+	must(t, a.Start())
+	f.settles("a:20")
+	ofList, err := os.ReadFile(filepath.Join(f.dir, "files"))
+	must(t, err)
+	for _, e := range f.workers() {
+		if !slices.Contains(lines, e.line) {
+			t.Errorf("got the line %q", e.line)
+		}
+		if got := pipesOf(e.pid); len(got) > 0 {
+			t.Errorf("the worker of %q has the pipes %v", e.line, got)
+		}
+		own := pipesOf(parentOf(e.pid))
+		if len(own) != 2 || strings.Contains(string(ofList), own[0]) || strings.Contains(string(ofList), own[1]) {
+			t.Errorf("the watchdog of %q has the pipes %v, want two that are its own", e.line, own)
+		}
+	}
+	a.signal(unix.SIGUSR1)
+	until(t, "SIGUSR1", func() bool { return len(f.events("usr1")) == len(lines) })
+	if wrong := f.events("wrong"); len(wrong) > 0 {
+		t.Errorf("got %v", wrong)
+	}
+}
+
+func parentOf(pid int) (parent int) {
+	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	_, rest, _ := strings.Cut(string(text), ") ")
+	var state string
+	_, _ = fmt.Sscan(rest, &state, &parent)
+	return parent
+}
+
+// pipesOf returns the pipes of a process, without those that the tests have as well.
+func pipesOf(pid int) []string {
+	all := func(pid int) (pipes []string) {
+		files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid))
+		for _, file := range files {
+			if target, _ := os.Readlink(file); strings.HasPrefix(target, "pipe:") {
+				pipes = append(pipes, target)
+			}
+		}
+		return pipes
+	}
+	ofTests := all(os.Getpid())
+	return slices.DeleteFunc(all(pid), func(pipe string) bool { return slices.Contains(ofTests, pipe) })
+}
+
+// A worker that fails is named, and started again. Its starts leave neither files nor zombies behind,
+// although each leaves a daemon.
+func TestSpreadWorkerFails(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, nodes, `setsid sh -c 'echo "daemon a $$ -" >>events; sleep 0.3' 9>&- & sleep 0.1; note began; exit 3`, "1")
+	a := f.host("a")
+	must(t, a.Start())
+	a.says(`1": failed with code 3; it is started again after a pause`)
+	until(t, "three starts", func() bool { return len(f.events("daemon")) >= 3 })
+	f.list()
+	a.says("the list is empty")
+	until(t, "the end of all daemons, and of their zombies", func() bool {
+		return !slices.ContainsFunc(f.events("daemon"), func(e event) bool { return parentOf(e.pid) != 0 })
+	})
+	until(t, "no pipes to be left", func() bool { return len(pipesOf(a.Process.Pid)) == 0 })
+	if output := a.output.String(); strings.Count(output, "code 3") != strings.Count(output, "failed with code 3") {
+		t.Error("a failure is said twice")
+	}
+}
+
+// While the list cannot be read, the workers go on.
+func TestSpreadKeepsItsList(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, nodes, polite, "1", "2")
+	a := f.join("a", "a:2")
+	must(t, os.Remove(filepath.Join(f.dir, "list")))
+	a.says("--list has failed, and the last list still counts: exit status 1: cat: ")
+	time.Sleep(spreadTTL / 2)
+	f.list("1", "2", "3", strings.Repeat("x", 2000))
+	f.settles("a:3")
+	f.checkAskedOnce(0)
+	a.says("keys of the list are left out")
+	if said := strings.Count(a.output.String(), "exit status 1"); said != 1 {
+		t.Errorf("the failure is said %d times", said)
+	}
+}
+
+// A standard error that nobody reads delays neither workers, nor a hand-over, nor the exit.
+func TestSpreadBlockedStderr(t *testing.T) {
+	t.Parallel()
+	read, write, err := os.Pipe()
+	must(t, err)
+	defer read.Close()
+	defer write.Close()
+	_ = write.SetWriteDeadline(time.Now().Add(100 * time.Millisecond))
+	_, _ = write.Write(make([]byte, 1<<20))
+	f := newFleet(t, nodes, "exec 2>/dev/null; "+polite, "1", "2")
+	a := f.host("a")
+	a.Stderr = write
+	must(t, a.Start())
+	f.settles("a:2")
+	f.join("b", "a:1 b:1")
+	a.signal(unix.SIGTERM)
+	f.settles("b:2")
+	until(t, "the end of redlock", func() bool { return !runs(a.Process.Pid) })
+	a.exits(0)
+}

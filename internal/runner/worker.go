@@ -1,0 +1,174 @@
+package runner
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// worker is what a run of [Spread] has beyond one of [Run]. A worker has no standard input, and may
+// have to end while its lease goes on.
+type worker struct {
+	line  string // of the list
+	label string // begins the messages of its watchdog
+
+	signals   chan os.Signal // for the worker
+	handOver  chan struct{}  // closed when the worker is to get the signal that asks it to end
+	graceOver chan struct{}  // closed when it is to get SIGKILL
+}
+
+func (r *run) isWorker() bool { return r.worker.line != "" }
+
+// pass gives the worker a signal, unless many wait already.
+func (w *worker) pass(s os.Signal) {
+	select {
+	case w.signals <- s:
+	default:
+	}
+}
+
+// work runs the worker of a line under the lease of ctx, until no process of the worker is left. It
+// returns an error if the worker has failed.
+func (s *spread) work(ctx context.Context, line string) error {
+	r := s.newRun(redlock.FromContext(ctx), line)
+	defer s.register(r)()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(s.hurry, cancel)()
+	if !s.awaitStart(ctx, r) {
+		return nil
+	}
+	if !s.Quiet {
+		r.log("starting")
+	}
+	held, ended := context.WithCancel(context.Background())
+	var ender sync.WaitGroup
+	ender.Go(func() { s.endWorker(ctx, held, r) })
+	code, err := r.hold(s.path, s.steps, r.worker.signals)
+	ended()
+	ender.Wait()
+	return s.sayEnd(r, code, err)
+}
+
+func (s *spread) newRun(lease *redlock.Lease, line string) *run {
+	key := strconv.Quote(lease.Key())
+	return &run{
+		Spec: Spec{
+			Argv:      append(slices.Clone(s.Argv), line),
+			Stop:      s.Stop,
+			Signal:    s.Signal,
+			KillAfter: s.KillAfter,
+		},
+		log:   func(text string) { s.log(key + ": " + text) },
+		lease: lease,
+		cfg:   s.cfg,
+		worker: worker{
+			line:      line,
+			label:     "spread: " + key,
+			signals:   make(chan os.Signal, 16),
+			handOver:  make(chan struct{}),
+			graceOver: make(chan struct{}),
+		},
+	}
+}
+
+// awaitStart waits until it is a worker's turn to start, and the nodes have just extended its lease.
+// That lease may be old: the library keeps it from one start to the next. awaitStart reports false
+// if ctx ends first.
+func (s *spread) awaitStart(ctx context.Context, r *run) bool {
+	for {
+		select {
+		case <-s.starts.C:
+		case <-ctx.Done():
+			return false
+		}
+		if r.lease.Extend(ctx) == nil {
+			return ctx.Err() == nil
+		}
+		select {
+		case <-time.After(r.slack()):
+		case <-ctx.Done():
+			return false
+		}
+	}
+}
+
+// endWorker ends a worker when ctx ends: by its signal, and by SIGKILL after the grace time. It
+// returns when held ends, at the latest.
+func (s *spread) endWorker(ctx, held context.Context, r *run) {
+	select {
+	case <-ctx.Done():
+	case <-held.Done():
+		return
+	}
+	if r.lease.Err() != nil { // hold ends a command whose lease is over
+		return
+	}
+	close(r.worker.handOver)
+
+	// In a hurry, a worker has as long as one whose lease runs out, and so has the line of --stop.
+	killAfter := s.steps[0].left - s.steps[1].left
+	graceOver := time.After(s.Grace)
+	why := fmt.Sprintf("--grace %v is over", s.Grace)
+	select {
+	case <-graceOver:
+	case <-held.Done():
+		return
+	case <-s.hurry.Done():
+		select {
+		case <-graceOver:
+		case <-time.After(killAfter):
+			why = fmt.Sprintf("it has not ended within %v", killAfter)
+		case <-held.Done():
+			return
+		}
+	}
+	r.log("SIGKILL to the command: " + why)
+	close(r.worker.graceOver)
+
+	select {
+	case <-s.hurry.Done():
+	case <-held.Done():
+		return
+	}
+	select {
+	case <-time.After(killAfter):
+		r.worker.pass(unix.SIGTERM) // see stopElsewhere
+	case <-held.Done():
+	}
+}
+
+// sayEnd tells the user how a worker has ended, by the results of hold. It returns an error if the
+// worker has failed.
+func (s *spread) sayEnd(r *run, code int, err error) error {
+	asked := isClosed(r.worker.handOver)
+	exit := fmt.Errorf("ended with code %d", shellCode(code))
+	switch {
+	case err != nil:
+		r.log(err.Error())
+		return err
+	case asked && (code == 0 || shellCode(code) == codeSignal+int(s.Signal)):
+		if !s.Quiet {
+			r.log("ended, as it was asked to")
+		}
+		return nil
+	case asked:
+		r.log(exit.Error() + " after it was asked to end")
+		return nil
+	case code == 0:
+		if !s.Quiet {
+			r.log(exit.Error() + "; it is started again while the list has its line")
+		}
+		return nil
+	}
+	r.log(fmt.Sprintf("failed with code %d; it is started again after a pause", shellCode(code)))
+	return exit
+}

@@ -82,3 +82,32 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="RedlockNodeFails",alertstate="firing",severity="ticket",job="shop",redlock_node="3"}', value: 1}
           - {labels: 'ALERTS{alertname="RedlockNodeSlow",alertstate="firing",severity="ticket",job="shop",redlock_node="3"}', value: 1}
+
+  - name: Keys that stay without an owner, or go on failing, are one ticket for each prefix. A crash that the others make up for is none.
+    interval: 15s
+    input_series:
+      - {series: 'redlock_spread_unowned{job="shop",instance="a",redlock_prefix="crash/"}', values: "0x8 500x2 0x70"}
+      - {series: 'redlock_spread_failing{job="shop",instance="a",redlock_prefix="crash/"}', values: "0x8 3x12 0x60"}
+      - {series: 'redlock_spread_unowned{job="shop",instance="a",redlock_prefix="bots/"}', values: "0x8 2x72"}
+      - {series: 'redlock_spread_unowned{job="shop",instance="b",redlock_prefix="bots/"}', values: "0x80"}
+      - {series: 'redlock_spread_failing{job="shop",instance="a",redlock_prefix="mail/"}', values: "1x20 0x60"}
+      - {series: 'redlock_spread_failing{job="shop",instance="b",redlock_prefix="mail/"}', values: "0x19 1x61"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 2m30s}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 5m}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 12m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RedlockKeysWithoutOwner",alertstate="firing",severity="ticket",job="shop",redlock_prefix="bots/"}', value: 1}
+          - {labels: 'ALERTS{alertname="RedlockKeysFail",alertstate="firing",severity="ticket",job="shop",redlock_prefix="mail/"}', value: 1}
+
+  - name: Readers and writers that wait count together.
+    interval: 15s
+    input_series:
+      - {series: 'redlock_queue_depth{job="shop",instance="a"}', values: "60x80"}
+      - {series: 'redlock_queue_depth{job="shop",instance="a",redlock_shared="true"}', values: "60x80"}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RedlockQueueDeep",alertstate="firing",severity="ticket",job="shop",instance="a"}', value: 1}

@@ -65,11 +65,21 @@ func Observer(options ...Option) *redlock.Observer {
 	}
 	o.instruments = newInstruments(o.meters.Meter(scope))
 	o.tracer = o.tracers.Tracer(scope)
-	return &redlock.Observer{Began: o.began, Answered: o.answered, Waiting: o.waiting, Locked: o.locked, Extended: o.extended, Ended: o.ended}
+	return &redlock.Observer{
+		Began:    o.began,
+		Answered: o.answered,
+		Waiting:  o.waiting,
+		Locked:   o.locked,
+		Extended: o.extended,
+		Ended:    o.ended,
+		Spread:   o.spread,
+	}
 }
 
-func (o *observer) began(ctx context.Context, b redlock.Began) context.Context {
-	o.once.Do(func() { // not in Observer: a global provider that is set later ignores what came before
+// startCounters lets the counters of trouble appear with 0. That is not done in [Observer]: a global
+// provider that is set later ignores what came before.
+func (o *observer) startCounters(ctx context.Context) {
+	o.once.Do(func() {
 		o.lost.Add(ctx, 0, o.with(labels{}))
 		for _, outcome := range []string{"extended", "no_quorum"} {
 			o.extends.Add(ctx, 0, o.with(labels{outcome: outcome}))
@@ -78,20 +88,37 @@ func (o *observer) began(ctx context.Context, b redlock.Began) context.Context {
 			o.stalled.Add(ctx, 0, o.with(labels{outcome: outcome}))
 		}
 	})
+}
+
+// readerKey is the key under which the context of a call, and of its lease, says whether the caller
+// is a reader.
+type readerKey struct{}
+
+func (o *observer) began(ctx context.Context, b redlock.Began) context.Context {
+	o.startCounters(ctx)
+	// A writer's context may come from that of a reader's call.
+	if b.Shared != isReader(ctx) {
+		ctx = context.WithValue(ctx, readerKey{}, b.Shared)
+	}
 	attributes := append([]attribute.KeyValue{attribute.Float64("redlock.ttl", b.TTL.Seconds()),
 		attribute.Int("redlock.nodes", b.Nodes), attribute.Int("redlock.need", b.Need)}, o.base...)
 	if o.keys {
 		attributes = append(attributes, attribute.String("redlock.key", b.Key))
 	}
+	if b.Shared {
+		attributes = append(attributes, sharedKey.Bool(true))
+	}
 	name := "redlock.lock"
 	if b.Try {
 		name = "redlock.try_lock"
 	} else {
-		o.queue.Add(ctx, 1, o.with(labels{}))
+		o.queue.Add(ctx, 1, o.with(labels{shared: b.Shared}))
 	}
 	ctx, _ = o.tracer.Start(ctx, name, trace.WithAttributes(attributes...))
 	return ctx
 }
+
+func isReader(ctx context.Context) bool { return ctx.Value(readerKey{}) == true }
 
 func (o *observer) answered(ctx context.Context, a redlock.Answer) {
 	outcome := "refused"
@@ -115,15 +142,15 @@ func (o *observer) locked(ctx context.Context, l redlock.Locked) {
 	if l.Try {
 		op = "try_lock"
 	} else {
-		o.queue.Add(ctx, -1, o.with(labels{}))
+		o.queue.Add(ctx, -1, o.with(labels{shared: l.Shared}))
 	}
-	o.lock.Record(ctx, l.Waited.Seconds(), o.with(labels{op: op, outcome: outcome}))
+	o.lock.Record(ctx, l.Waited.Seconds(), o.with(labels{op: op, outcome: outcome, shared: l.Shared}))
 	span := trace.SpanFromContext(ctx)
 	defer span.End()
 	span.SetAttributes(outcomeKey.String(outcome), attribute.Int("redlock.rounds", l.Rounds), attribute.Bool("redlock.handoff", l.Handoff))
 	if l.Err == nil {
-		o.rounds.Record(ctx, int64(l.Rounds), o.with(labels{}))
-		o.held.Add(ctx, 1, o.with(labels{}))
+		o.rounds.Record(ctx, int64(l.Rounds), o.with(labels{shared: l.Shared}))
+		o.held.Add(ctx, 1, o.with(labels{shared: l.Shared}))
 	} else if !l.Try || outcome != "held" { // a TryLock that finds the key held has not failed
 		span.SetAttributes(attribute.String("error.type", outcome))
 		span.SetStatus(codes.Error, o.text(l.Err))
@@ -147,8 +174,22 @@ func (o *observer) ended(ctx context.Context, e redlock.Ended) {
 		outcome = "lost"
 		o.lost.Add(ctx, 1, o.with(labels{}))
 	}
-	o.held.Add(ctx, -1, o.with(labels{}))
-	o.hold.Record(ctx, e.Held.Seconds(), o.with(labels{outcome: outcome}))
+	shared := isReader(ctx)
+	o.held.Add(ctx, -1, o.with(labels{shared: shared}))
+	o.hold.Record(ctx, e.Held.Seconds(), o.with(labels{outcome: outcome, shared: shared}))
+}
+
+func (o *observer) spread(ctx context.Context, s redlock.Share) {
+	o.startCounters(ctx) // a member may have no keys
+	prefix := o.with(labels{prefix: s.Prefix})
+	o.members.Record(ctx, int64(s.Members), prefix)
+	o.listed.Record(ctx, int64(s.Listed), prefix)
+	o.owned.Record(ctx, int64(s.Owned), prefix)
+	o.failing.Record(ctx, int64(s.Failing), prefix)
+	o.unowned.Record(ctx, int64(s.Unowned), prefix)
+	o.moves.Add(ctx, int64(s.Taken), o.with(labels{prefix: s.Prefix, outcome: "taken"}))
+	o.moves.Add(ctx, int64(s.Given), o.with(labels{prefix: s.Prefix, outcome: "given"}))
+	o.moves.Add(ctx, int64(s.Lost), o.with(labels{prefix: s.Prefix, outcome: "lost"}))
 }
 
 // outcomeOf returns how a call that locks has ended, by what its caller would do about it.
@@ -186,10 +227,15 @@ const (
 	opKey      = attribute.Key("redlock.op")
 	outcomeKey = attribute.Key("redlock.outcome")
 	nodeKey    = attribute.Key("redlock.node")
+	sharedKey  = attribute.Key("redlock.shared")
+	prefixKey  = attribute.Key("redlock.prefix")
 )
 
-// labels are the attributes of one measurement. Those that are empty are left out.
-type labels struct{ op, outcome, node string }
+// labels are the attributes of one measurement. Those that are empty or false are left out.
+type labels struct {
+	op, outcome, node, prefix string
+	shared                    bool
+}
 
 // with returns the option that adds the attributes to a measurement. It is made once for equal
 // labels, because nodes answer thousands of times a second.
@@ -198,10 +244,13 @@ func (o *observer) with(l labels) metric.MeasurementOption {
 		return known.(metric.MeasurementOption)
 	}
 	all := slices.Clone(o.base)
-	for key, value := range map[attribute.Key]string{opKey: l.op, outcomeKey: l.outcome, nodeKey: l.node} {
+	for key, value := range map[attribute.Key]string{opKey: l.op, outcomeKey: l.outcome, nodeKey: l.node, prefixKey: l.prefix} {
 		if value != "" {
 			all = append(all, key.String(value))
 		}
+	}
+	if l.shared {
+		all = append(all, sharedKey.Bool(true))
 	}
 	option, _ := o.sets.LoadOrStore(l, metric.WithAttributeSet(attribute.NewSet(all...)))
 	return option.(metric.MeasurementOption)
@@ -218,6 +267,14 @@ type instruments struct {
 	extends metric.Int64Counter
 	lost    metric.Int64Counter
 	answer  metric.Float64Histogram
+
+	// Of Spread.
+	members metric.Int64Gauge
+	listed  metric.Int64Gauge
+	owned   metric.Int64Gauge
+	failing metric.Int64Gauge
+	unowned metric.Int64Gauge
+	moves   metric.Int64Counter
 }
 
 // Where the buckets of histograms end, in seconds and in rounds.
@@ -231,7 +288,7 @@ var (
 // newInstruments leaves errors to OpenTelemetry: a service must not fail because of its metrics.
 func newInstruments(meter metric.Meter) instruments {
 	var i instruments
-	var errs [9]error
+	var errs [15]error
 	i.lock, errs[0] = meter.Float64Histogram("redlock.lock.duration", metric.WithUnit("s"), metric.WithExplicitBucketBoundaries(latencies...),
 		metric.WithDescription("Time that a call took to lock, or to fail."))
 	i.rounds, errs[1] = meter.Int64Histogram("redlock.lock.rounds", metric.WithUnit("{round}"), metric.WithExplicitBucketBoundaries(tries...),
@@ -250,6 +307,18 @@ func newInstruments(meter metric.Meter) instruments {
 		metric.WithDescription("Leases that were lost before their holder unlocked them."))
 	i.answer, errs[8] = meter.Float64Histogram("redlock.node.answer.duration", metric.WithUnit("s"), metric.WithExplicitBucketBoundaries(answers...),
 		metric.WithDescription("Time that a node took to answer."))
+	i.members, errs[9] = meter.Int64Gauge("redlock.spread.members", metric.WithUnit("{process}"),
+		metric.WithDescription("Processes that share the keys of a prefix; 0 while this process cannot tell."))
+	i.listed, errs[10] = meter.Int64Gauge("redlock.spread.listed", metric.WithUnit("{key}"),
+		metric.WithDescription("Keys in the list of this process."))
+	i.owned, errs[11] = meter.Int64Gauge("redlock.spread.owned", metric.WithUnit("{key}"),
+		metric.WithDescription("Keys that this process has."))
+	i.failing, errs[12] = meter.Int64Gauge("redlock.spread.failing", metric.WithUnit("{key}"),
+		metric.WithDescription("Keys of this process whose function fails again and again."))
+	i.unowned, errs[13] = meter.Int64Gauge("redlock.spread.unowned", metric.WithUnit("{key}"),
+		metric.WithDescription("Listed keys that no process has, as this process sees it."))
+	i.moves, errs[14] = meter.Int64Counter("redlock.spread.moves", metric.WithUnit("{key}"),
+		metric.WithDescription("Keys that this process has taken, given to another one, or lost."))
 	if err := errors.Join(errs[:]...); err != nil {
 		otel.Handle(err)
 	}

@@ -2,12 +2,15 @@ package otelredlock_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
 	"os/exec"
 	"regexp"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -81,11 +84,15 @@ func (o *observed) collect() ([]metricdata.Metrics, map[string]int64) {
 	return all.ScopeMetrics[0].Metrics, values
 }
 
-// eachPoint calls do with the attributes, and with the value of a counter or the count of a
-// histogram.
+// eachPoint calls do with the attributes, and with the value of a counter or gauge, or the count of
+// a histogram.
 func eachPoint(m metricdata.Metrics, do func(set attribute.Set, value int64)) {
 	switch data := m.Data.(type) {
 	case metricdata.Sum[int64]:
+		for _, p := range data.DataPoints {
+			do(p.Attributes, p.Value)
+		}
+	case metricdata.Gauge[int64]:
 		for _, p := range data.DataPoints {
 			do(p.Attributes, p.Value)
 		}
@@ -157,6 +164,98 @@ func TestMetrics(t *testing.T) {
 		if t.Failed() {
 			t.Log(values)
 		}
+	})
+}
+
+// expect checks the values of some measurements.
+func (o *observed) expect(want map[string]int64) {
+	o.t.Helper()
+	_, values := o.collect()
+	for name, want := range want {
+		if got, measured := values[name]; got != want || !measured {
+			o.t.Errorf("%s: got %d (measured: %t), want %d", name, got, measured, want)
+		}
+	}
+}
+
+// Readers have an attribute of their own, and writers are measured as without readers.
+func TestReaders(t *testing.T) {
+	observe(t, func(t *testing.T, o *observed) {
+		l := o.Locker(o.cfg)
+		err := l.RDo(t.Context(), "store", func(ctx context.Context, _ *redlock.Lease) error {
+			return l.Do(ctx, "index", func(context.Context, *redlock.Lease) error {
+				o.expect(map[string]int64{"redlock.lease.held true": 1, "redlock.lease.held": 1})
+				return nil
+			})
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		o.expect(map[string]int64{
+			"redlock.lease.held true":                0,
+			"redlock.lease.held":                     0,
+			"redlock.queue.depth true":               0,
+			"redlock.lock.rounds true":               1,
+			"redlock.lock.duration lock locked true": 1,
+			"redlock.lock.duration lock locked":      1,
+			"redlock.lease.hold unlocked true":       1,
+			"redlock.lease.hold unlocked":            1,
+		})
+		for i, want := range []bool{true, false} {
+			if got := o.spans.Ended()[i].Attributes(); slices.Contains(got, attribute.Bool("redlock.shared", true)) != want {
+				t.Errorf("span %d: got %v", i, got)
+			}
+		}
+	})
+}
+
+// The keys of Spread are counted while they fail, have no owner, move and are lost.
+func TestSpread(t *testing.T) {
+	observe(t, func(t *testing.T, o *observed) {
+		spread := func(cfg redlock.Config) (leave func()) {
+			ctx, cancel := context.WithCancel(t.Context())
+			list := func(context.Context) ([]string, error) { return []string{"1", "2", "3", "4"}, nil }
+			var running sync.WaitGroup
+			running.Go(func() {
+				_ = o.Locker(cfg).Spread(ctx, "bots/", list, func(ctx context.Context, key string) error {
+					if key == "1" {
+						return errors.New("no login")
+					}
+					<-ctx.Done()
+					return nil
+				})
+			})
+			time.Sleep(redlock.DefaultTTL)
+			return func() {
+				cancel()
+				running.Wait()
+			}
+		}
+		unobserved := redlock.Config{Logger: o.cfg.Logger}
+		taken := o.lock(o.Locker(unobserved), "bots/4")
+		leave := spread(o.cfg)
+		o.expect(map[string]int64{
+			"redlock.spread.members bots/":     1,
+			"redlock.spread.listed bots/":      4,
+			"redlock.spread.owned bots/":       3,
+			"redlock.spread.failing bots/":     1,
+			"redlock.spread.unowned bots/":     1,
+			"redlock.spread.moves taken bots/": 3,
+		})
+		_ = taken.Unlock(t.Context())
+		time.Sleep(time.Second)
+		defer spread(unobserved)()
+		o.expect(map[string]int64{
+			"redlock.spread.members bots/":     2,
+			"redlock.spread.owned bots/":       2,
+			"redlock.spread.unowned bots/":     0,
+			"redlock.spread.moves given bots/": 2,
+			"redlock.spread.moves lost bots/":  0,
+		})
+		o.Disconnect(0, 1)
+		time.Sleep(redlock.DefaultTTL)
+		leave()
+		o.expect(map[string]int64{"redlock.spread.owned bots/": 0, "redlock.spread.moves lost bots/": 2})
 	})
 }
 
@@ -241,9 +340,10 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 		return string(text)
 	}
 	page, used := read("production.md"), read("monitoring/alerts.yml")+read("monitoring/dashboard.json")
-	known := map[string]bool{"redlock_op": true, "redlock_outcome": true, "redlock_node": true}
+	known := map[string]bool{"redlock_op": true, "redlock_outcome": true, "redlock_node": true, "redlock_shared": true, "redlock_prefix": true}
 	observe(t, func(t *testing.T, o *observed) {
 		_ = o.lock(o.Locker(o.cfg), "k").Unlock(t.Context())
+		o.cfg.Observer.Spread(t.Context(), redlock.Share{Prefix: "bots/"})
 		instruments, _ := o.collect()
 		for _, m := range instruments {
 			name, kind := strings.ReplaceAll(m.Name, ".", "_"), "histogram"
@@ -251,6 +351,8 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 				kind, name = "counter", name+"_total"
 			} else if ok {
 				kind = "up-down counter"
+			} else if _, ok := m.Data.(metricdata.Gauge[int64]); ok {
+				kind = "gauge"
 			}
 			if m.Unit == "s" {
 				name += "_seconds"
@@ -266,8 +368,8 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 				known[name+suffix] = true
 			}
 		}
-		if rows := strings.Count(page, "\n| `redlock."); rows != len(instruments)+3 {
-			t.Errorf("docs/production.md has %d rows, want %d instruments and 3 attributes", rows, len(instruments))
+		if rows := strings.Count(page, "\n| `redlock."); rows != len(instruments)+5 {
+			t.Errorf("docs/production.md has %d rows, want %d instruments and 5 attributes", rows, len(instruments))
 		}
 	})
 	for _, name := range regexp.MustCompile(`redlock_[a-z_]+`).FindAllString(used, -1) {

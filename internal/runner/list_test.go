@@ -59,17 +59,21 @@ func TestListFails(t *testing.T) {
 		"echo ada; echo 'no\n database' >&2; exit 3": "exit status 3: no database",
 		"yes >&2 & sleep 0.1; kill $!; exit 1":       "exit status 1: ",
 		"no-such-command":                            "exit status 127: ",
-		"echo ada; sleep 600":                        "it has not ended within 3s: see --list-timeout",
-		"echo ada; sleep 600 &":                      "it has not ended within 3s",
-		"exec >&-; sleep 600":                        "it has not ended within 3s",
+		"echo ada; sleep 600":                        "it has not ended within 1s: see --list-timeout",
+		"echo ada; sleep 600 &":                      "it has not ended within 1s",
+		"exec >&-; sleep 600":                        "it has not ended within 1s",
 		"yes":                                        "it has printed more than 16 MiB",
 		`printf 'zo\353'`:                            "line 1 is no text",
 	} {
 		t.Run(command, func(t *testing.T) {
 			t.Parallel()
 			var said []string
-			l := &list{timeout: 3 * time.Second, log: func(line string) { said = append(said, line) }}
+			l := &list{log: func(line string) { said = append(said, line) }}
 			for _, l.command = range []string{"echo ada", command, command, "echo ada"} {
+				l.timeout = time.Minute
+				if strings.Contains(l.command, "sleep 600") {
+					l.timeout = time.Second
+				}
 				if got, err := l.read(t.Context()); (err != nil) != (l.command == command) || err != nil && got != nil {
 					t.Errorf("%s: got %q, %v", l.command, got, err)
 				}

@@ -40,7 +40,8 @@ func (w *world) rush(r *rand.Rand) {
 	for _, p := range w.processes {
 		processes = append(processes, p.Load())
 	}
-	if r.IntN(2) == 0 {
+	steady := r.IntN(2) == 0
+	if steady {
 		w.pauseMachine(processes, time.Second+time.Duration(r.Int64N(int64(w.maxTTL))))
 	} else { // the nodes' clocks run at different rates
 		var clocks sync.WaitGroup
@@ -101,13 +102,14 @@ func (w *world) rush(r *rand.Rand) {
 		}
 	}
 	all.Wait()
-	w.crowd(r, processes)
+	w.crowd(r, processes, steady)
 	time.Sleep(settled)
 }
 
 // crowd lets eager readers of all processes but the first, which is far away, hold one key without
-// a gap. A writer of any process gets it all the same, and the readers go on afterwards.
-func (w *world) crowd(r *rand.Rand, processes []*process) {
+// a gap. A writer of any process gets it all the same, and the readers go on afterwards. steady
+// says that the nodes' clocks run at one rate.
+func (w *world) crowd(r *rand.Rand, processes []*process, steady bool) {
 	const hold = 200 * time.Millisecond
 	near := processes[1:]
 	ctx, stop := context.WithCancel(context.Background())
@@ -139,6 +141,11 @@ func (w *world) crowd(r *rand.Rand, processes []*process) {
 	// That takes some round trips, each of which may wait for an exchange under way.
 	writer := pick(r, processes...)
 	limit := hold + 100*time.Millisecond
+	if !steady {
+		// A node whose clock is fast and far off moves a process back in its queue when it asks
+		// again, by a fifth of its wait. So readers that came just after the writer may pass it.
+		limit += hold
+	}
 	if writer == processes[0] {
 		limit += 2 * prompt
 	}

@@ -47,7 +47,7 @@ func main() {
 	flag.DurationVar(&o.turn, "turn", defaultTurn, "how long a turn is measured; -rounds 2 -turn 300ms shows that everything works")
 	flag.StringVar(&o.docs, "docs", "", "write benchmarks.md and callers.svg into this directory; default: the page on stdout")
 	flag.StringVar(&o.save, "save", "", "keep the result of each workload in this `file`; the page also has the file's other results")
-	flag.StringVar(&o.profile, "profile", "", "write a CPU profile of each turn of this library into this `directory`")
+	flag.StringVar(&o.profile, "profile", "", "write a CPU profile of each turn of this library into this `directory`; for Spread, one for each stage, and the log")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()

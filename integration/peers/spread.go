@@ -41,7 +41,7 @@ func spread(keys int, withChanges bool) workload {
 
 const (
 	pollEvery     = 100 * time.Millisecond
-	settleTimeout = 2 * time.Minute
+	settleTimeout = time.Minute
 	megabyte      = 1 << 20
 )
 
@@ -210,7 +210,8 @@ func (s *sharing) settle(ctx context.Context, from time.Duration) (changes, erro
 			break
 		}
 		if asked-from > settleTimeout {
-			return changes{}, fmt.Errorf("not settled after %v: the processes have %v keys", settleTimeout, s.owners.shares())
+			return changes{}, fmt.Errorf("not settled after %v: %d functions have begun, and the processes have %v keys",
+				settleTimeout, s.owners.since(from).begun, s.owners.shares())
 		}
 		if err := testbed.Sleep(ctx, pollEvery); err != nil {
 			return changes{}, err

@@ -4,6 +4,8 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"log/slog"
+	"os"
 	"slices"
 	"strconv"
 	"sync"
@@ -59,9 +61,18 @@ type member struct {
 	err    error // of Spread
 }
 
-// workMember says that it is ready, and carries out orders until its input ends.
+// workMember says that it is ready, and carries out orders until it is killed.
 func (t Task) workMember(ctx context.Context, in *json.Decoder, out *json.Encoder) error {
-	locker, err := redlock.Dial(t.Addrs, redlock.Config{TTL: t.TTL})
+	cfg := redlock.Config{TTL: t.TTL}
+	if t.Profile != "" { // the library's warnings say why keys do not settle
+		file, err := os.Create(t.Profile + ".log")
+		if err != nil {
+			return err
+		}
+		defer file.Close()
+		cfg.Logger = slog.New(slog.NewTextHandler(file, nil))
+	}
+	locker, err := redlock.Dial(t.Addrs, cfg)
 	if err != nil {
 		return err
 	}

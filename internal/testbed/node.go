@@ -195,8 +195,8 @@ func (n *Node) RemoveKeys(ctx context.Context, prefix string) (keys []string, er
 		var found []string
 		scan := client.Scan(ctx, 0, "*"+prefix+"*", 1000).Iterator()
 		for scan.Next(ctx) {
-			if node.IsLock(scan.Val()) {
-				found = append(found, scan.Val())
+			if key := scan.Val(); node.IsLock(key) || strings.HasPrefix(key, node.Prefix+"readers:") {
+				found = append(found, key)
 			}
 		}
 		if scan.Err() != nil || len(found) == 0 {

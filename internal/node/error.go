@@ -224,7 +224,7 @@ func (e *Error) about(keys []any) *Error {
 	said, _, _ := strings.Cut(e.Text, " (the Redis user needs")
 	var patterns []string
 	for _, key := range keys {
-		if key := key.(string); !strings.HasPrefix(key, Prefix) {
+		if key := *key.(*string); !strings.HasPrefix(key, Prefix) {
 			patterns = append(patterns, strconv.Quote("~"+globEscaper.Replace(key)))
 		}
 	}

@@ -2,6 +2,7 @@ package node
 
 import (
 	"fmt"
+	"hash/crc32"
 	"strings"
 )
 
@@ -15,7 +16,7 @@ const SlotPrefix = Prefix + "slot:"
 func SlotKey(name string, slot int) string { return fmt.Sprintf("%s{%s}/%d", SlotPrefix, name, slot) }
 
 // FenceField returns the field of a key's fence counter in quorumlock:fences.
-func FenceField(key string) int64 { return NewOwner("", key).fields[0].(int64) }
+func FenceField(key string) uint16 { return uint16(crc32.ChecksumIEEE([]byte(key))) }
 
 // IsLock reports whether key may be that of a lock: a caller's, or a slot of a semaphore.
 func IsLock(key string) bool {

@@ -242,3 +242,55 @@ func TestLeaveAfterGrants(t *testing.T) {
 		}
 	})
 }
+
+// The first part of the script that grants, which answers the usual call, gives the fences that the
+// second part gives: whatever the counter, the proposal and the node's clock are, and for readers too.
+func TestUsualCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := usedServer(t)
+		n := open(t, server).Members.Load().Nodes[0]
+		time.Sleep(time.Hour)
+		ask(t, n, node.Ping())
+		at := func(d time.Duration) uint64 { return uint64(time.Now().Add(d).UnixMicro() / 64) }
+		field := fmt.Sprint(node.FenceField("key"))
+		times := []time.Duration{-2 * time.Hour, -2 * time.Minute, -time.Second, 0, time.Second, 2 * time.Minute}
+		writer := protocol.NewOwnerID(protocol.NewProcess(), time.Now())
+		for _, id := range []string{writer, protocol.ReaderID(writer)} {
+			for _, counter := range times {
+				for _, proposal := range times {
+					var got []string
+					for _, options := range []node.GrantOptions{{}, {MayReplace: "nobody"}} {
+						server.Del("key")
+						server.HSet("quorumlock:fences", field, fmt.Sprint(at(counter)))
+						reply := ask(t, n, node.NewOwner(id, "key").Grant(time.Second, at(proposal), options))
+						got = append(got, fmt.Sprint(reply.Vote, reply.Fence, reply.Err, server.HGet("quorumlock:fences", field), server.TTL("key")))
+					}
+					if got[0] != got[1] {
+						t.Errorf("%s, counter %v, proposal %v: got %q", id, counter, proposal, got)
+					}
+				}
+			}
+		}
+	})
+}
+
+// A counter that two keys of one exchange share is at least the fence of each.
+func TestCounterOfTwoKeys(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := usedServer(t)
+		n := open(t, server).Members.Load().Nodes[0]
+		ask(t, n, node.Ping())
+		server.Slow(time.Millisecond, 0)
+		n.Send(node.Ping()) // the grants wait for this exchange
+		synctest.Wait()
+		proposal := uint64(time.Now().Add(time.Second).UnixMicro() / 64)
+		first := node.NewOwner("first", "byt").Grant(time.Second, proposal, node.GrantOptions{})
+		first.Round, first.List, first.Sent = 1, 1, clock.Now()
+		n.Send(first)
+		second := ask(t, n, node.NewOwner("second", "daa").Grant(time.Second, proposal-10, node.GrantOptions{}))
+		counter := server.HGet("quorumlock:fences", fmt.Sprint(node.FenceField("byt")))
+		if second.Fence != proposal+1 || counter != fmt.Sprint(second.Fence) {
+			t.Errorf("got the fence %d and the counter %s after %d", second.Fence, counter, proposal)
+		}
+	})
+}

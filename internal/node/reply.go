@@ -88,8 +88,8 @@ func (n *Node) readGrants(c *scriptCall, reply []any) bool {
 		}
 	}
 	for i, r := range c.requests {
-		if len(reply) == 1 { // all as proposed, which is args[2] of [Owner.Grant]
-			r.reply = protocol.Reply{Vote: protocol.Granted, Fence: uint64(r.args[2].(int64)), Sent: n.clock.exchangeBegan}
+		if len(reply) == 1 { // all as proposed
+			r.reply = protocol.Reply{Vote: protocol.Granted, Fence: r.proposal, Sent: n.clock.exchangeBegan}
 			continue
 		}
 		switch result := reply[i+1].(type) {
@@ -131,7 +131,7 @@ func (r *pending) parseRefusal(result any) protocol.Reply {
 	left, _ := fields[0].(int64)
 	index, _ := fields[1].(int64)
 	holder, _ := fields[2].(string)
-	key, _ := r.owner.keys[max(1, min(int(index), len(r.owner.keys)))-1].(string)
+	key := r.owner.keyAt(max(1, min(int(index), len(r.owner.keys))) - 1)
 	if left == -1 {
 		return protocol.Reply{Err: &Error{Permanent: true, Text: fmt.Sprintf("something else is stored under %q, and never expires", key)}}
 	}

@@ -1,0 +1,167 @@
+package node
+
+import (
+	"slices"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/protocol"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// This file turns requests into calls of scripts, and these into commands.
+
+// maxScriptKeys is how many keys one call of a script has. They take a server a few milliseconds,
+// in which it answers nobody else.
+const maxScriptKeys = 256
+
+// scriptCall is one call of a script, for some requests.
+type scriptCall struct {
+	script   *script
+	requests []*pending
+	cmd      *redis.Cmd
+}
+
+// appendCalls appends the calls for requests that may be carried out in any order.
+func (n *Node) appendCalls(calls []scriptCall, requests []*pending) []scriptCall {
+	byScript := func(a, b *pending) int { return a.script.number - b.script.number }
+	if !slices.IsSortedFunc(requests, byScript) {
+		slices.SortStableFunc(requests, byScript)
+	}
+	for len(requests) > 0 {
+		count := n.countForCall(requests)
+		calls = append(calls, scriptCall{script: requests[0].script, requests: requests[:count]})
+		for _, p := range requests[:count] {
+			if p.Op == protocol.Grant {
+				p.owner.grantsAt.Or(uint64(quorum.Set(0).With(n.Index)))
+			}
+		}
+		requests = requests[count:]
+	}
+	return calls
+}
+
+// countForCall returns how many of the first requests share a call. No two usual grants of a call
+// have the same fence counter: lua/free.lua relies on that.
+func (n *Node) countForCall(requests []*pending) int {
+	first := requests[0]
+	if len(requests) == 1 || first.alone {
+		return 1
+	}
+	count, keys := 0, 0
+	for _, p := range requests {
+		keys += len(p.owner.keys)
+		if p.script != first.script || p.alone || keys > maxScriptKeys && count > 0 {
+			break
+		}
+		if p.Op == protocol.Grant && p.usual && !n.counters.add(p.owner.field) {
+			break
+		}
+		count++
+	}
+	for _, p := range requests[:count] {
+		n.counters.remove(p.owner.field)
+	}
+	return count
+}
+
+// counterSet is a set of fence counters, by their fields.
+type counterSet [(1 << 16) / 64]uint64
+
+// add reports false if the set has the counter already.
+func (s *counterSet) add(field uint16) bool {
+	word, bit := &s[field/64], uint64(1)<<(field%64)
+	had := *word&bit != 0
+	*word |= bit
+	return !had
+}
+
+func (s *counterSet) remove(field uint16) { s[field/64] &^= 1 << (field % 64) }
+
+// command returns the call as a command. The commands of one pipeline share memory, which the next
+// one uses again.
+func (n *Node) command(c *scriptCall) *redis.Cmd {
+	args, begin := n.args, len(n.args)
+	if n.loaded[c.script] {
+		args = append(args, "EVALSHA", c.script.hash, 0)
+	} else {
+		args = append(args, "EVAL", c.script.source, 0)
+	}
+	args = append(args, c.script.keys...)
+	for _, r := range c.requests {
+		args = append(args, r.owner.keys...)
+	}
+	args[begin+2] = len(args) - begin - 3 // EVAL wants the number of keys
+	if c.script.queue {
+		process := n.process
+		if c.script.reads {
+			process = ReadersOf(n.cfg.Process)
+		}
+		onArrival := n.clock.exchangeBegan.Mono() + time.Duration(n.clock.minRTT.Load())/2
+		args = append(args, process, onArrival.Microseconds())
+	}
+	args = c.script.args(n, c, args)
+	n.args = args
+	return redis.NewCmd(n.ctx, args[begin:len(args):len(args)]...)
+}
+
+// grantArgs appends the arguments of lua/free.lua.
+func (n *Node) grantArgs(c *scriptCall, args []any) []any {
+	ttl := c.requests[0].ttl
+	args = append(args, &n.taken.Meta, n.deadline(), ttl.Milliseconds())
+	usual := true
+	for _, r := range c.requests {
+		usual = usual && r.usual && r.ttl == ttl
+		for _, field := range r.owner.fields {
+			args = append(args, field, &r.proposal) // a pointer needs no allocation
+		}
+	}
+	args = appendOwners(args, c.requests)
+	if !usual {
+		for _, r := range c.requests {
+			args = append(args, r.ttl.Milliseconds(), &r.options)
+		}
+	}
+	return args
+}
+
+// releaseArgs appends the arguments of lua/owned.lua.
+func (n *Node) releaseArgs(c *scriptCall, args []any) []any {
+	args = appendOwners(append(args, n.grantsUntil), c.requests)
+	if slices.ContainsFunc(c.requests, func(r *pending) bool { return !r.usual }) {
+		for _, r := range c.requests {
+			for range r.owner.keys {
+				args = append(args, &r.options)
+			}
+		}
+	}
+	return args
+}
+
+// appendOwners appends the owner of each key.
+func appendOwners(args []any, requests []*pending) []any {
+	for _, r := range requests {
+		for range r.owner.keys {
+			args = append(args, &r.owner.id)
+		}
+	}
+	return args
+}
+
+// heldArgs appends the arguments of lua/held.lua.
+func (n *Node) heldArgs(c *scriptCall, args []any) []any {
+	args = append(args, &n.taken.Meta, n.deadline())
+	for _, r := range c.requests {
+		args = append(args, r.owner.fields...)
+	}
+	return n.ownArgs(c, args)
+}
+
+// ownArgs appends the arguments that each request has brought.
+func (n *Node) ownArgs(c *scriptCall, args []any) []any {
+	for _, r := range c.requests {
+		args = append(args, r.args...)
+	}
+	return args
+}

@@ -50,6 +50,7 @@ type call struct {
 	resource *resource
 	record   *callRecord // nil if there is no observer
 	began    clock.Instant
+	entered  entrance // at which it has a place; nil: it has none
 
 	mayReplace string    // the owners that the grant may replace, separated by spaces
 	turnBy     time.Time // when it stops waiting for its turn; the zero time if only ctx ends that
@@ -58,23 +59,52 @@ type call struct {
 	reason string // what the observer was told last; guarded by the core's mu while it has a waiter
 }
 
-// acquire locks a resource on behalf of a caller.
+// acquire locks a resource on behalf of a caller. It waits at the entrance first, and needs little
+// stack until then.
 func (l *Locker) acquire(ctx context.Context, target *resource, w want) (*Lease, error) {
+	if err := l.checkCall(ctx, target, w.waits()); err != nil {
+		return nil, err
+	}
+	began := clock.Now()
+	gate := l.triers
+	if w.waits() {
+		gate = l.waiters
+	}
+	if !gate.enter(ctx) {
+		gate = nil
+	}
+	return l.begin(ctx, target, w, began, gate)
+}
+
+// checkCall returns why a call must not begin, or nil.
+func (l *Locker) checkCall(ctx context.Context, target *resource, waits bool) error {
 	if invalid := cmp.Or(target.invalid, l.invalid); invalid != nil {
-		return nil, invalid
+		return invalid
 	}
-	if outer, ok := ctx.Value(leaseKey{}).(leaseContext); ok && w.waits() && outer.holds(target, l.core) {
-		return nil, &leaseError{op: opLock, key: target.name, err: errOwnLease}
+	if outer, ok := ctx.Value(leaseKey{}).(leaseContext); ok && waits && outer.holds(target, l.core) {
+		return &leaseError{op: opLock, key: target.name, err: errOwnLease}
 	}
+	return nil
+}
+
+// begin is the rest of acquire. entered is nil if ctx has ended in front of the entrance.
+func (l *Locker) begin(ctx context.Context, target *resource, w want, began clock.Instant, entered entrance) (*Lease, error) {
+	c := &call{want: w, locker: l, resource: target, began: began, entered: entered}
+	defer c.leaveEntrance()
 	if !l.calls.TryRLock() {
 		return nil, &leaseError{op: opLock, key: target.name, err: ErrClosed}
 	}
 	defer l.calls.RUnlock()
-	c := &call{want: w, locker: l, resource: target, began: clock.Now()}
 	if l.cfg.Observer != nil {
 		c.observeBegan(ctx)
 	}
-	lease, failed := w.way(c, ctx)
+	var lease *Lease
+	var failed *failure
+	if entered != nil {
+		lease, failed = w.way(c, ctx)
+	} else {
+		failed = cmp.Or(l.turns.blocked(), overloaded).withContext(ctx)
+	}
 	err := l.errorOf(w.op, target.name, failed)
 	if c.record != nil {
 		c.observeLocked(lease, err)
@@ -87,6 +117,7 @@ var errOwnLease = errors.New("the context comes from a lease of the same key: th
 // pause waits for d. It returns why the call must end, if its ctx ends first or the locker is
 // closed. lost is why its last round was lost.
 func (c *call) pause(ctx context.Context, d time.Duration, lost *failure) *failure {
+	c.leaveEntrance()
 	select {
 	case <-time.After(d):
 		return nil

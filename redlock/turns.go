@@ -25,8 +25,6 @@ import (
 // node or more, and every turn ends, because each round has a timeout. Then the first call that
 // waits gets it. Extends and releases need no turn: they are the work of calls that have won.
 type turns struct {
-	entrance entrance
-
 	mu      sync.Mutex
 	members *members.Members // guarded by mu; nil until members.Open has returned
 	// how many requests each node answers at a time, and why it grants no locks
@@ -37,8 +35,6 @@ type turns struct {
 	waiting   list.List              // guarded by mu; of *turnWaiter, in order
 	outage    *failure               // guarded by mu; nil while a majority grants locks
 }
-
-func newTurns() *turns { return &turns{entrance: entrance{places: make(chan struct{}, maxEntered)}} }
 
 // turnWaiter is a call that waits for its turn.
 type turnWaiter struct {
@@ -85,7 +81,7 @@ func (r *turns) setLimit() {
 			r.outage.replies[n.Index].Err = r.reasons[n.Index]
 		}
 	}
-	for place := r.waiting.Front(); place != nil; {
+	for place := r.waiting.Front(); place != nil && r.outage != nil; {
 		next := place.Next()
 		if r.inVain(place.Value.(*turnWaiter).patient) {
 			r.tell(place, r.outage)
@@ -172,43 +168,4 @@ func (r *turns) blocked() *failure {
 		return overloaded
 	}
 	return r.outage
-}
-
-// maxEntered is how many calls of Lock may be between their beginning and their first sleep. It is
-// more than the nodes answer at a time.
-const maxEntered = 4096
-
-// entrance lets calls into the queues of this process, in the order in which they came. The others
-// of a burst wait in front of it: they have allocated next to nothing, and lock no mutex that
-// holders need to extend their leases.
-//
-// Each call uses a copy of it.
-type entrance struct {
-	places  chan struct{} // has a value for each call that has entered
-	entered bool
-}
-
-// enter waits for a place. It returns why there is none, if ctx ends first or the locker is closed.
-func (e *entrance) enter(ctx context.Context, c *core) *failure {
-	select {
-	case e.places <- struct{}{}:
-	default: // only a call that has to wait pays for the larger select
-		select {
-		case e.places <- struct{}{}:
-		case <-ctx.Done():
-			return cmp.Or(c.turns.blocked(), overloaded).withContext(ctx)
-		case <-c.open.Done():
-			return lockerClosed
-		}
-	}
-	e.entered = true
-	return nil
-}
-
-// leave gives the call's place back, if it still has it. A call that waits for a holder needs none.
-func (e *entrance) leave() {
-	if e.entered {
-		e.entered = false
-		<-e.places
-	}
 }

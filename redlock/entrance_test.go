@@ -1,0 +1,96 @@
+package redlock_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/quorumlock/quorumlock/redlock"
+	"github.com/quorumlock/quorumlock/redlock/redlocktest"
+)
+
+// Of a burst, 2,048 calls begin at a time, whatever they lock. The others end with their contexts, or
+// when the locker is closed.
+func TestEntrance(t *testing.T) {
+	type lock func(ctx context.Context, l *redlock.Locker, key string) (*redlock.Lease, error)
+	for name, lock := range map[string]lock{
+		"Lock": func(ctx context.Context, l *redlock.Locker, key string) (*redlock.Lease, error) {
+			return l.Lock(ctx, key)
+		},
+		"TryLock": func(ctx context.Context, l *redlock.Locker, key string) (*redlock.Lease, error) {
+			return l.TryLock(ctx, key)
+		},
+		"RLock": func(ctx context.Context, l *redlock.Locker, key string) (*redlock.Lease, error) {
+			return l.RLock(ctx, key)
+		},
+		"LockAll": func(ctx context.Context, l *redlock.Locker, key string) (*redlock.Lease, error) {
+			return l.LockAll(ctx, key, key+"+")
+		},
+		"Acquire": func(ctx context.Context, l *redlock.Locker, key string) (*redlock.Lease, error) {
+			return l.Semaphore(key, 2).Acquire(ctx)
+		},
+	} {
+		inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
+			var began atomic.Int64
+			l := nodes.Locker(redlock.Config{Logger: silent, Observer: &redlock.Observer{
+				Began: func(ctx context.Context, _ redlock.Began) context.Context { began.Add(1); return ctx },
+			}})
+			nodes.Hang()
+			var all sync.WaitGroup
+			for i := range 2200 {
+				all.Go(func() {
+					if _, err := lock(context.Background(), l, fmt.Sprint(i)); !errors.Is(err, redlock.ErrClosed) {
+						t.Errorf("%s: got %v, want ErrClosed", name, err)
+					}
+				})
+			}
+			synctest.Wait()
+			if got := began.Load(); got != 2048 {
+				t.Errorf("%s: %d calls have begun", name, got)
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+			defer cancel()
+			if _, err := lock(ctx, l, "late"); !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, redlock.ErrNoQuorum) {
+				t.Errorf("%s: got %v in front of the entrance", name, err)
+			}
+			_ = l.Close()
+			all.Wait()
+		})
+	}
+}
+
+// Callers that wait for a holder keep no other call from beginning, and each is told once why it waits.
+func TestWaitersLeaveTheEntrance(t *testing.T) {
+	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
+		const callers = 3000
+		var told atomic.Int64
+		l := nodes.Locker(redlock.Config{Logger: silent, Observer: &redlock.Observer{
+			Waiting: func(context.Context, redlock.Waiting) { told.Add(1) },
+		}})
+		mustLock(t, l, "held")
+		var all sync.WaitGroup
+		for i := range callers {
+			all.Go(func() {
+				time.Sleep(time.Duration(i%3) * time.Second)
+				ctx, cancel := context.WithTimeout(t.Context(), time.Duration(3+i%5)*time.Second)
+				defer cancel()
+				_, _ = l.Lock(ctx, "held")
+			})
+		}
+		time.Sleep(2500 * time.Millisecond)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+		defer cancel()
+		if _, err := l.Lock(ctx, "free"); err != nil {
+			t.Error(err)
+		}
+		all.Wait()
+		if got := told.Load(); got != callers {
+			t.Errorf("%d callers were told %d times", callers, got)
+		}
+	})
+}

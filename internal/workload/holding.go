@@ -59,15 +59,15 @@ func (h *Holding) lasts(ctx context.Context, end time.Duration) bool {
 // look records for how long the lease can be trusted, or that it has ended.
 func (h *Holding) look() {
 	c := h.client
+	if c.Checks.Looked != nil { // before Err, which ends a lease whose timer is late
+		c.Checks.Looked(h)
+	}
 	if h.Lease.Err() != nil {
 		h.end()
 	}
 	h.Attempt.Trust(c.Now(), h.Lease)
 	if h.Attempt.Trusted > h.announced+h.Lease.TTL()/8 && h.Attempt.Ended == 0 {
 		h.announce()
-	}
-	if c.Checks.Looked != nil {
-		c.Checks.Looked(h)
 	}
 }
 

@@ -66,7 +66,7 @@ func TestLoads(t *testing.T) {
 		{Load{Keys: "slots:2"}, 40, 10},
 		{Load{Keys: "readers:100"}, 80, 20},
 		{Load{Keys: "readers:1"}, 20, 4}, // nearly all are writers
-		{Load{Keys: "sets:51"}, 20, 3}, // two sets of 51 keys overlap
+		{Load{Keys: "sets:51"}, 20, 3},   // two sets of 51 keys overlap
 		{Load{Keys: "1000"}, 80, 18},
 		{Load{Keys: "distinct", Plain: true}, 80, 20},
 		{Load{Keys: "distinct", Rate: 40}, 40, 10},

@@ -161,7 +161,12 @@ func TestWritten(t *testing.T) {
 // A read is refused below the fence of a write, whatever other readers have. A write is refused up to
 // the fence of a read.
 func TestReadersAndWriters(t *testing.T) {
-	const base = 3591778160616448 // as large as real fences are
+	for _, base := range []uint64{0, 3591778160616448} { // made up, and as large as real fences are
+		readAndWrite(t, base)
+	}
+}
+
+func readAndWrite(t *testing.T, base uint64) {
 	servers(t, func(t *testing.T, client *redis.Client) {
 		script := fencing.NewScript(`return 1`)
 		for i, step := range []struct {

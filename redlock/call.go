@@ -70,6 +70,9 @@ func (l *Locker) acquire(ctx context.Context, target *resource, w want) (*Lease,
 	if w.waits() {
 		gate = l.waiters
 	}
+	if target.ticket != nil { // a holder is no newcomer: it has an entrance of its own
+		gate = make(entrance, 1)
+	}
 	if !gate.enter(ctx) {
 		gate = nil
 	}

@@ -94,3 +94,22 @@ func TestWaitersLeaveTheEntrance(t *testing.T) {
 		}
 	})
 }
+
+// The holder of a ticket does not wait behind a burst.
+func TestTicketPassesTheEntrance(t *testing.T) {
+	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{Logger: silent})
+		ticket := must(mustLock(t, l, "k").Detach(t.Context()))
+		nodes.Slow(50 * time.Millisecond)
+		var all sync.WaitGroup
+		for i := range 8000 {
+			all.Go(func() { _, _ = l.TryLock(t.Context(), fmt.Sprint(i)) })
+		}
+		synctest.Wait()
+		began := time.Now()
+		if _, err := l.Resume(t.Context(), ticket); err != nil || time.Since(began) > 400*time.Millisecond {
+			t.Errorf("got %v after %v", err, time.Since(began))
+		}
+		all.Wait()
+	})
+}

@@ -121,6 +121,7 @@ func (c *crew) review(t *task) {
 }
 
 // offer ends a task when another process waits for its key, unless that is the crew's own again.
+// A lease is told only once: if such a key is offered a second time, its task ends at once.
 func (c *crew) offer(t *task) {
 	select {
 	case <-t.lease.Wanted():

@@ -370,7 +370,7 @@ func TestSpreadWorkerFails(t *testing.T) {
 		return !slices.ContainsFunc(f.events("daemon"), func(e event) bool { return parentOf(e.pid) != 0 })
 	})
 	until(t, "no pipes to be left", func() bool { return len(pipesOf(a.Process.Pid)) == 0 })
-	if output := a.output.String(); strings.Count(output, "code 3") != strings.Count(output, "failed with code 3") {
+	if output := a.output.String(); strings.Count(output, "code 3") > strings.Count(output, ": starting") {
 		t.Error("a failure is said twice")
 	}
 }

@@ -218,9 +218,11 @@ func newNodeError(m *Members, sure bool) *node.Error {
 	return &node.Error{Code: node.Waits, Text: "new: grants " + text + " (if all nodes are new, see redlock init)"}
 }
 
-// unlistedError returns the error of a server that is not in the list.
+// unlistedError returns the error of a server that is not in the list. It is not permanent. Such a
+// server is no voter, so a call meets the error only while the voters change: as when a member has
+// lost its data, and is not known under this address until it has its id again.
 func unlistedError(l *List) *node.Error {
-	return &node.Error{Code: node.OtherList, Permanent: true, Text: fmt.Sprintf("not one of this deployment's nodes, which are %v: stop it, or add it by redlock nodes set", l)}
+	return &node.Error{Code: node.OtherList, Text: fmt.Sprintf("not one of this deployment's nodes, which are %v: stop it, or add it by redlock nodes set", l)}
 }
 
 // disputedError returns the error of nodes that have two lists with one number.

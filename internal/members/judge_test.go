@@ -81,6 +81,10 @@ func TestJudge(t *testing.T) {
 		m.Rule = quorum.Majorities(rule, 0)
 		verdicts, _ := judge(views, m, s)
 		for i, v := range verdicts {
+			// A call that began while the server was a voter must ask again.
+			if v.refusal != nil && v.refusal.Permanent && !rule.Has(i) {
+				t.Errorf("%s: %s is no voter, and its error ends calls: %v", nodes, views[i].addr, v.refusal)
+			}
 			if v.refusal == nil && views[i].info.Clock > 0 {
 				votes += views[i].addr
 			}

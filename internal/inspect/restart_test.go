@@ -267,3 +267,35 @@ func TestLoweredMaxTTL(t *testing.T) {
 		}
 	})
 }
+
+// All nodes were empty, and have taken the MaxTTL of different clients. The operator can give them
+// one again, whichever node comes first in the addresses.
+func TestEmptyNodesWithDifferentMaxTTLs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		for i, o := range all.options("abc") {
+			client := redis.NewClient(o)
+			defer client.Close()
+			settings := node.Settings{MaxTTL: time.Duration(i+1) * time.Second, Nodes: 3}
+			if _, err := node.ReadInfo(t.Context(), client, settings, node.Update{Settings: true}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		time.Sleep(time.Minute)
+		dialer := Dialer(all.options("a")[0].Dialer)
+		d, err := dialer.Follow(t.Context(), addrs("abc"), redlock.Config{Logger: slog.New(slog.DiscardHandler)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer d.Close()
+		if err := d.Change(t.Context(), nil, node.Settings{MaxTTL: time.Second}, func(Step) {}); err != nil {
+			t.Fatal(err)
+		}
+		_, found := d.group.Check(t.Context())
+		for _, h := range found {
+			if h.Err != nil || h.Info.Settings.MaxTTL != time.Second {
+				t.Errorf("%s: got %v and %v, want 1s", h.Addr, h.Err, h.Info.Settings.MaxTTL)
+			}
+		}
+	})
+}

@@ -1,11 +1,11 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -445,7 +445,7 @@ func (s *site) tryChange(next []*memory.Node, maxTTL, limit time.Duration) (err 
 		addrs = append(addrs, n.Name)
 	}
 	var last inspect.Step
-	s.command(s.storedMaxTTL(), func(d *inspect.Deployment) {
+	s.command(s.storedMaxTTL(ctx), func(d *inspect.Deployment) {
 		err = d.Change(ctx, addrs, node.Settings{MaxTTL: maxTTL}, func(step inspect.Step) { last = step })
 	})
 	if err != nil {
@@ -454,14 +454,11 @@ func (s *site) tryChange(next []*memory.Node, maxTTL, limit time.Duration) (err 
 	return nil
 }
 
-// storedMaxTTL returns the MaxTTL of the first node that has one, as [inspect.Follow] does.
-func (s *site) storedMaxTTL() time.Duration {
-	for _, n := range s.given {
-		meta, _ := n.Get("quorumlock:meta")
-		if fields := strings.Fields(meta); len(fields) > 2 && !slices.Contains(s.stopped, n) {
-			ms, _ := strconv.Atoi(fields[2])
-			return time.Duration(ms) * time.Millisecond
-		}
-	}
-	return s.listTTL
+// storedMaxTTL returns the MaxTTL with which [inspect.Follow] opens the nodes.
+func (s *site) storedMaxTTL(ctx context.Context) (maxTTL time.Duration) {
+	s.command(s.listTTL, func(d *inspect.Deployment) {
+		stored, _ := d.StoredSettings(ctx)
+		maxTTL = cmp.Or(stored.MaxTTL, s.listTTL)
+	})
+	return maxTTL
 }

@@ -71,6 +71,6 @@ type answerOfOne struct {
 }
 
 // Answer implements [node.Sink].
-func (c answersOfAll) Answer(index int, _ *node.Request, reply protocol.Reply) {
-	c <- answerOfOne{index, reply}
+func (c answersOfAll) Answer(_ clock.Instant, index int, _ *node.Request, reply *protocol.Reply) {
+	c <- answerOfOne{index, *reply}
 }

@@ -20,7 +20,7 @@ func (s *Lease) Extend(ctx context.Context) error {
 	}
 	a := s.attempt
 	ended := ctx.Err() != nil // ctx is the caller's, and asked while no mutex is locked
-	now := a.lockAndMove()
+	now := a.lockNow()
 	if err := s.errAt(now); err != nil {
 		a.unlockMu()
 		return &leaseError{op: opExtend, key: a.resource.name, err: err}

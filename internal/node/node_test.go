@@ -56,7 +56,7 @@ func usedServer(t *testing.T) *memory.Node {
 // answers gets the replies of one node.
 type answers chan protocol.Reply
 
-func (a answers) Answer(_ int, _ *node.Request, reply protocol.Reply) { a <- reply }
+func (a answers) Answer(_ clock.Instant, _ int, _ *node.Request, reply *protocol.Reply) { a <- *reply }
 
 // ask sends a request to a node, and returns the reply.
 func ask(t *testing.T, n *node.Node, r *node.Request) protocol.Reply {

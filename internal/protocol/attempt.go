@@ -195,7 +195,7 @@ func (a *Attempt) Cancel(now clock.Instant) []Effect {
 
 // Reply counts node's reply to the grant round, or to the newest one. Replies to other rounds are
 // ignored (R2).
-func (a *Attempt) Reply(now clock.Instant, node int, round uint32, reply Reply) []Effect {
+func (a *Attempt) Reply(now clock.Instant, node int, round uint32, reply *Reply) []Effect {
 	if a.expire(now) || round == 0 {
 		return a.effects
 	}

@@ -13,7 +13,7 @@ import (
 
 // onGrant counts a reply to the grant round. A node that grants while the fence is being written
 // back is asked to acknowledge the fence as well.
-func (a *Attempt) onGrant(now clock.Instant, node int, reply Reply) {
+func (a *Attempt) onGrant(now clock.Instant, node int, reply *Reply) {
 	if a.grant.replied.Has(node) {
 		return
 	}
@@ -24,7 +24,8 @@ func (a *Attempt) onGrant(now clock.Instant, node int, reply Reply) {
 		}
 	}
 	if reply.FarAhead {
-		a.farthest, reply.Fence = max(a.farthest, reply.Fence), 0
+		a.farthest = max(a.farthest, reply.Fence)
+		reply = &Reply{Err: reply.Err, Sent: reply.Sent, FarAhead: true} // its fence does not count
 	}
 	decision := a.grant.count(node, reply)
 	if reply.Vote == Granted {
@@ -52,7 +53,7 @@ func (a *Attempt) onGrant(now clock.Instant, node int, reply Reply) {
 		// The next fence, if one has to be tried, must not be smaller.
 		a.counter = max(a.counter, reply.Fence)
 		if reply.Vote == Granted {
-			reply = Reply{} // it has not acknowledged the fence
+			reply = &Reply{} // it has not acknowledged the fence
 		}
 		a.onDecision(now, a.round.count(node, reply))
 	}
@@ -89,10 +90,10 @@ func (a *Attempt) writeBack(now clock.Instant, fence uint64, agreed quorum.Set) 
 	// the grant round had to end.
 	timeout := min(a.grant.time.Length+a.p.Timeout-now.Sub(a.Started()), a.Usable(now))
 	a.round = a.begin(now, WriteBack, a.granters&^agreed, fence, timeout)
-	agreed.Each(func(node int) { a.round.count(node, Reply{Vote: Granted}) })
+	agreed.Each(func(node int) { a.round.count(node, &Reply{Vote: Granted}) })
 	// Nodes that have replied without a grant cannot acknowledge the fence; those that have not
 	// replied may.
-	(a.grant.replied &^ a.granters).Each(func(node int) { a.round.count(node, a.grant.Reply(node)) })
+	(a.grant.replied &^ a.granters).Each(func(node int) { a.round.count(node, new(a.grant.Reply(node))) })
 }
 
 // onWrittenBack handles the decision of a write-back. If that was lost because a node's counter,

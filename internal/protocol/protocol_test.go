@@ -64,7 +64,7 @@ func story(l *Attempt, script string) string {
 		default:
 			if n, _ := fmt.Sscanf(word, "%d%c%d", &node, &sign, &fence); n >= 2 {
 				vote := map[byte]Vote{'+': Granted, '-': Refused, '?': Unknown}[sign]
-				effects = l.Reply(now, node, round, Reply{Vote: vote, Fence: fence})
+				effects = l.Reply(now, node, round, &Reply{Vote: vote, Fence: fence})
 			} else if n, _ := fmt.Sscanf(word, "%d", &at); n == 1 {
 				now = clock.At(time.Duration(at)*ms, time.Duration(at)*ms)
 			} else {
@@ -216,7 +216,7 @@ func TestLeaseWithRandomReplies(t *testing.T) {
 				has[q.node] = q.Fence
 			}
 			at := clock.At(time.Duration(now)*ms, time.Duration(now)*ms)
-			carryOut(l.Reply(at, q.node, q.Round, reply))
+			carryOut(l.Reply(at, q.node, q.Round, &reply))
 		}
 		if l.State == Held {
 			effects, _ := l.Finish(clock.At(time.Duration(now)*ms, time.Duration(now)*ms), Release)

@@ -1,0 +1,129 @@
+package node
+
+import (
+	"runtime"
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// This file decides which requests the next exchange has.
+
+const (
+	// How many requests one exchange has at most: see adapt. A request for several keys counts once
+	// for each. A healthy node carries out 100 in a millisecond.
+	fewestRequests = 64
+	firstRequests  = 256
+	mostRequests   = 2048
+
+	// gatherTime is after how long an exchange waits for no more requests: see gather.
+	gatherTime = 200 * time.Microsecond
+)
+
+// pending is a request in an exchange.
+type pending struct {
+	*Request
+	answered bool // its reply is known, from the node or without it
+	alone    bool // it needs a call of its own: the node has refused one with several
+	twice    bool // it is sent again, because the connection broke
+	reply    protocol.Reply
+}
+
+// gather lets other goroutines run for as long as they add requests, because one exchange for many
+// costs less. It never sleeps, and returns the present time.
+//
+// Yielding once gains 25 % with 16 callers, and 11 % with 64. Yielding again gains another 3 %.
+func (q *requestQueue) gather() (now clock.Instant) {
+	began, length := clock.Now(), q.length()
+	for {
+		runtime.Gosched()
+		before := length
+		now, length = clock.Now(), q.length()
+		if length == before || length >= q.limit || now.Sub(began) > gatherTime {
+			return now
+		}
+	}
+}
+
+// length returns how many requests wait.
+func (q *requestQueue) length() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return len(q.holders) + len(q.newcomers)
+}
+
+// nextBatch takes a batch out of the queue, with as many requests as one exchange may have. count
+// is the number of their keys. Useless requests do not count: so a queue that has become too long
+// gets short again.
+func (q *requestQueue) nextBatch(now clock.Instant) (batch []pending, count int) {
+	batch = q.reuse[:0]
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, waiting := range []*[]*Request{&q.holders, &q.newcomers} {
+		taken := 0
+		for ; taken < len(*waiting); taken++ {
+			batch = append(batch, pending{Request: (*waiting)[taken]})
+			p := &batch[len(batch)-1]
+			if p.answerUseless(q.node, now) {
+				continue
+			}
+			if count >= q.limit {
+				batch = batch[:len(batch)-1]
+				break
+			}
+			count += len(p.owner.keys)
+			if p.Op == protocol.Release {
+				q.releasesSent++
+			}
+		}
+		*waiting = slices.Delete(*waiting, 0, taken)
+	}
+	return batch, count
+}
+
+// answerUseless answers a request that is useless by the time at which it would be sent. It reports
+// whether it has done so.
+func (p *pending) answerUseless(n *Node, now clock.Instant) bool {
+	switch {
+	case p.Op == protocol.Release:
+		p.answered = !p.owner.GrantsAt().Has(n.Index)
+		switch why := n.queue.refusal; {
+		case !p.answered:
+		case why == nil:
+			p.reply.Vote = protocol.Refused // it does not have the key
+		default:
+			p.reply.Err = why // nothing to release; but a node that grants no locks must not count
+		}
+	case p.owner.released.Load(): // nobody needs it any more: the reply is empty, and no error
+		p.answered = true
+	case p.Op != protocol.Grant: // it is useful for as long as the lease is held
+	case now.Sub(p.Sent) > n.cfg.Timeout && n.OpenFor(now) > n.cfg.Timeout:
+		p.answered, p.reply = true, protocol.Reply{Err: errLate}
+	}
+	return p.answered
+}
+
+// adapt changes how many requests an exchange may have, after one that had at least half as many.
+// Without the round trip, an exchange should take at most a quarter of the timeout. So a request is
+// answered in time even if it waits for one exchange, takes part in the next, and has to do so
+// again.
+//
+// The limit is never below fewestRequests. If half as many requests take nearly as long, it is the
+// round trip that has become longer.
+func (q *requestQueue) adapt(took time.Duration, failed bool) {
+	switch trip := time.Duration(q.node.clock.minRTT.Load()); {
+	case failed: // how long it took says nothing
+		q.limit, q.slow = max(q.limit/2, fewestRequests), 0
+	case took-trip <= q.node.cfg.Timeout/4:
+		q.limit, q.slow = min(2*q.limit, mostRequests), 0
+	case q.slow > 0 && took > q.slow*3/4:
+		q.slow = 0
+		q.node.clock.minRTT.Store(int64(took))
+	case q.limit == fewestRequests:
+		q.slow = 0
+	default:
+		q.limit, q.slow = q.limit/2, took
+	}
+}

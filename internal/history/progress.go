@@ -1,0 +1,120 @@
+package history
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+)
+
+// This file checks that clients get on while a majority is there, and leave nothing behind.
+
+// availability: while a majority is there, one call gets a key that no other client uses. One call
+// in a hundred may fail, since the machine that runs nodes and clients may be slow itself.
+func (h *History) availability(r *Result) {
+	outages := h.outages(false)
+	for _, a := range h.Attempts {
+		if !a.Own || a.Wait || latest(outages, a.Returned).Until > a.Called || h.awake(a.Process, Span{a.Called, a.Returned + 1}) > a.Called {
+			continue
+		}
+		r.Samples++
+		if a.Error != "" {
+			r.bad(a.Called, "client %d failed to lock %s at %s: %s", a.Client, strings.Join(a.Keys, ", "), seconds(a.Called), a.Error)
+		}
+	}
+	r.Saw = fmt.Sprintf("%d of %s", r.Samples-r.Broken, count(r.Samples, "attempt"))
+	if r.Broken <= (r.Samples+99)/100 {
+		r.Broken, r.Problems = 0, nil
+	}
+}
+
+// recovery: while a majority is there and a key is free, clients do not wait for it longer than
+// h.Recovery, counted from the last stall of their process. Keys that are locked together are
+// looked at together. A sample is the first lease after the start, or after an outage.
+func (h *History) recovery(r *Result) {
+	type event struct {
+		at               time.Duration
+		waiting, holding int
+	}
+	outages, setOf := h.outages(false), h.sets()
+	events, limits := map[string][]event{}, map[string]int{}
+	last := map[string]Span{} // the outage before the last sample
+	for _, a := range h.Attempts {
+		set := setOf(a.Keys[0])
+		if from := h.awake(a.Process, Span{a.Called, a.Returned}); a.Wait && from < a.Returned {
+			events[set] = append(events[set], event{at: from, waiting: 1}, event{at: a.Returned, waiting: -1})
+		}
+		if held := a.Held(); held.Until > held.From {
+			events[set] = append(events[set], event{at: held.From, holding: 1}, event{at: held.Until, holding: -1})
+			if out := latest(outages, held.From); a.Wait && held.From >= out.Until && out != last[set] {
+				last[set] = out
+				r.Samples++
+			}
+		}
+		limits[set] = a.limit()
+	}
+	longest := time.Duration(0)
+	for _, set := range slices.Sorted(maps.Keys(events)) {
+		ordered := events[set]
+		for _, out := range outages { // each is like a client that holds all slots
+			ordered = append(ordered, event{at: out.From, holding: limits[set]}, event{at: out.Until, holding: -limits[set]})
+		}
+		slices.SortStableFunc(ordered, func(a, b event) int { return cmp.Compare(a.at, b.at) })
+		var now event
+		var waited time.Duration // for a free key, since the last lease or outage
+		for _, e := range ordered {
+			if now.waiting > 0 && now.holding < limits[set] {
+				before := waited
+				if waited += e.at - now.at; waited > h.Recovery && before <= h.Recovery {
+					r.bad(e.at, "clients waited for %s, which was free, for %v until %s", set, round(waited), seconds(e.at))
+				}
+				longest = max(longest, waited)
+			}
+			now = event{at: e.at, waiting: now.waiting + e.waiting, holding: now.holding + e.holding}
+			if e.holding > 0 {
+				waited = 0
+			}
+		}
+	}
+	r.Saw = fmt.Sprintf("%s after the start or an outage, %v at most for a free key", count(r.Samples, "lease"), round(longest))
+}
+
+// sets returns a function that names the set of a key. Keys that clients lock together, directly or
+// through other keys, are one set.
+func (h *History) sets() (name func(key string) string) {
+	joined := map[string]string{} // to another key of the set
+	name = func(key string) string {
+		for joined[key] != "" {
+			key = joined[key]
+		}
+		return key
+	}
+	for _, a := range h.Attempts {
+		for _, key := range a.Keys {
+			if one, other := name(key), name(a.Keys[0]); one != other {
+				joined[one] = other
+			}
+		}
+	}
+	return name
+}
+
+// leftovers: every node was searched, and none had a key of the run. After a trouble, nodes may be
+// away.
+func (h *History) leftovers(r *Result) {
+	for _, search := range h.Searches {
+		switch {
+		case len(search.Keys) > 0:
+			r.bad(0, "node %d still has %s: %s", search.Node, count(len(search.Keys), "key"), strings.Join(search.Keys[:min(3, len(search.Keys))], ", "))
+		case search.Error != "":
+			if len(h.Troubles) == 0 {
+				r.bad(0, "node %d could not be searched: %s", search.Node, search.Error)
+			}
+			continue
+		}
+		r.Samples++
+	}
+	r.Saw = count(r.Samples, "node") + " searched"
+}

@@ -1,0 +1,210 @@
+package history
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+// This file checks the promises that must hold whatever fails.
+
+// exclusion: a key has one holder at a time, by what clients believed, and a semaphore one for each
+// slot. Readers count as one holder. A sample is a lease that followed one of another client.
+func (h *History) exclusion(r *Result) {
+	exclusive(r, h.attempts(false))
+}
+
+// attempts returns either the functions of Spread, or all other attempts.
+func (h *History) attempts(spread bool) (some []Attempt) {
+	for _, a := range h.Attempts {
+		if a.Spread == spread {
+			some = append(some, a)
+		}
+	}
+	return some
+}
+
+// exclusive finds the leases that overlap, and must not.
+func exclusive(r *Result, attempts []Attempt) {
+	holding, last := map[string][]Attempt{}, map[string]int{} // by key: leases, and the last client
+	for _, a := range attempts {
+		held := a.Held()
+		if held.From == held.Until {
+			continue // there was no lease, or it had expired when the client got it
+		}
+		for _, key := range a.Keys {
+			if before, known := last[key]; known && before != a.Client {
+				r.Samples++
+			}
+			last[key] = a.Client
+			others := slices.DeleteFunc(holding[key], func(b Attempt) bool { return b.Held().Until <= held.From })
+			for _, b := range others {
+				if a.Shared && b.Shared {
+					continue
+				}
+				if b.Slot == a.Slot || len(others) >= min(a.limit(), b.limit()) {
+					r.bad(held.From, "client %d acquired %s at %s, while client %d held it until %s",
+						a.Client, key, seconds(held.From), b.Client, seconds(b.Held().Until))
+					break
+				}
+			}
+			holding[key] = append(others, a)
+		}
+	}
+	r.Saw = fmt.Sprintf("%s, %d after another client", count(len(last), "key"), r.Samples)
+}
+
+func (a *Attempt) limit() int { return max(1, a.Limit) }
+
+// readers: readers share a key, and a writer is alone. A sample is the lease of a reader that began
+// while a reader of another process held the key. Readers of one process may share one grant, and
+// show nothing of the nodes.
+func (h *History) readers(r *Result) {
+	holding := map[string][]Attempt{} // by key
+	most := 0
+	for _, a := range h.Attempts {
+		held := a.Held()
+		if held.From == held.Until {
+			continue
+		}
+		for _, key := range a.Keys {
+			others := slices.DeleteFunc(holding[key], func(b Attempt) bool { return b.Held().Until <= held.From })
+			holding[key] = append(others, a)
+			if i := slices.IndexFunc(others, func(b Attempt) bool { return b.Shared != a.Shared }); i >= 0 {
+				r.bad(held.From, "%s acquired %s at %s, while %s held it until %s",
+					a.who(), key, seconds(held.From), others[i].who(), seconds(others[i].Held().Until))
+			} else if a.Shared && slices.ContainsFunc(others, func(b Attempt) bool { return b.Process != a.Process }) {
+				r.Samples++
+				most = max(most, len(others)+1)
+			}
+		}
+	}
+	r.Saw = fmt.Sprintf("%s beside one of another process, up to %d at a time", count(r.Samples, "reader"), most)
+}
+
+// who names the client of an attempt, and says if it is a reader.
+func (a *Attempt) who() string {
+	if a.Shared {
+		return fmt.Sprintf("client %d (a reader)", a.Client)
+	}
+	return fmt.Sprintf("client %d", a.Client)
+}
+
+// fences: a writer has a larger fence than all leases before it of its key, or of its slot. That of
+// a reader is at least as large as those of the writers before it. A lease that had expired when
+// its client got it may be late: then a writer only needs a fence of its own.
+func (h *History) fences(r *Result) {
+	// By slot, the leases with the largest fences.
+	ofAll, ofWriters := map[string]Attempt{}, map[string]Attempt{}
+	seen := map[string]Attempt{} // writers, by slot and fence
+	for _, a := range h.Attempts {
+		if a.Error != "" {
+			continue
+		}
+		held := a.Held()
+		late := held.From == held.Until
+		for _, key := range a.Keys {
+			if a.Fence == 0 {
+				r.bad(a.Returned, "%s acquired %s at %s without a fence", a.who(), key, seconds(a.Returned))
+			}
+			slot := fmt.Sprint(key, "/", a.Slot)
+			var last Attempt
+			var wrong bool
+			if a.Shared {
+				last = ofWriters[slot]
+				wrong = a.Fence < last.Fence && !late
+			} else {
+				fence := fmt.Sprint(slot, " ", a.Fence)
+				last = ofAll[slot]
+				before, twice := seen[fence]
+				if twice && a.Spread && before.Client == a.Client && before.Owner == a.Owner {
+					continue // the function was called again with its lease
+				}
+				wrong = twice || a.Fence <= last.Fence && !late
+				seen[fence] = a
+			}
+			if last.Fence > 0 {
+				r.Samples++
+			}
+			if last.Fence > 0 && wrong {
+				r.bad(a.Returned, "%s acquired %s at %s with fence %d, after %s with fence %d",
+					a.who(), key, seconds(a.Returned), a.Fence, last.who(), last.Fence)
+			}
+			if late && ofAll[slot].Fence > 0 {
+				continue
+			}
+			if a.Fence > ofAll[slot].Fence {
+				ofAll[slot] = a
+			}
+			if a.Fence > ofWriters[slot].Fence && !a.Shared {
+				ofWriters[slot] = a
+			}
+		}
+	}
+	r.Saw = count(r.Samples, "pair") + " of leases"
+}
+
+// updates: a counter that refuses small fences has counted every write, and has not changed between
+// two reads of a reader.
+func (h *History) updates(r *Result) {
+	refused, reads := 0, 0
+	for _, c := range h.Counters {
+		r.Samples += c.Writes
+		refused += c.Refused
+		if c.Lost > 0 {
+			r.bad(0, "%s lost %d of %d updates, although it checks fences", c.Key, c.Lost, c.Writes)
+		}
+		reads += c.Reads
+		if c.Changed > 0 {
+			r.bad(0, "%s changed while %d of %d readers read it, although it checks fences", c.Key, c.Changed, c.Reads)
+		}
+	}
+	r.Saw = fmt.Sprintf("%s, %d more refused as stale", count(r.Samples, "update"), refused)
+	if reads > 0 {
+		r.Saw += fmt.Sprintf("; %s saw no change", count(reads, "reader"))
+	}
+}
+
+// notice: a client that loses a lease learns of it before a node can drop the key. A process that
+// was paused then could not learn anything.
+func (h *History) notice(r *Result) {
+	least := time.Duration(0)
+	for _, a := range h.Attempts {
+		spare := a.Trusted + h.Drift - a.Ended
+		if a.Trusted == 0 || !a.Lost && spare > 0 || h.awake(a.Process, Span{a.Trusted, a.Ended + 1}) > a.Trusted {
+			continue
+		}
+		if r.Samples++; r.Samples == 1 || spare < least {
+			least = spare
+		}
+		if spare <= 0 {
+			r.bad(a.Ended, "client %d learned at %s that its lease on %s is lost, %v too late",
+				a.Client, seconds(a.Ended), strings.Join(a.Keys, ", "), round(-spare))
+		}
+	}
+	r.Saw = fmt.Sprintf("%s, noticed at least %v before", count(r.Samples, "lost lease"), round(least))
+}
+
+// outage: a call that began and ended while no majority was there returned no lease. A lease that
+// was granted before may be handed on within a process, under the same owner.
+func (h *History) outage(r *Result) {
+	outages := h.outages(true)
+	granted := map[string]time.Duration{} // when the first call with this owner began
+	for _, a := range h.Attempts {
+		if first, known := granted[a.Owner]; !known || a.Called < first {
+			granted[a.Owner] = a.Called
+		}
+	}
+	for _, a := range h.attempts(false) { // a function of Spread does not say when its lease came
+		out := latest(outages, a.Called)
+		if a.Returned > out.Until || a.Error == "" && granted[a.Owner] < out.From {
+			continue
+		}
+		r.Samples++
+		if a.Error == "" {
+			r.bad(a.Returned, "client %d acquired %s at %s without a majority", a.Client, strings.Join(a.Keys, ", "), seconds(a.Returned))
+		}
+	}
+	r.Saw = count(r.Samples, "call") + " during outages"
+}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -16,9 +15,10 @@ import (
 	"strings"
 	"sync"
 	"time"
-	"unicode/utf16"
 
 	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/textfile"
 )
 
 const byteOrderMark = '\ufeff'
@@ -33,14 +33,7 @@ func readText(file string) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("cannot be read: %w", err)
 	}
-	text := string(raw)
-	for mark, order := range map[string]binary.ByteOrder{"\xfe\xff": binary.BigEndian, "\xff\xfe": binary.LittleEndian} {
-		if strings.HasPrefix(text, mark) {
-			units := make([]uint16, len(raw)/2)
-			_, _ = binary.Decode(raw, order, units) // there is enough
-			text = string(utf16.Decode(units))
-		}
-	}
+	text, _ := textfile.Decode(raw) // a shell may have added a line break of one byte
 	if strings.Contains(text, "\x00") {
 		return "", errors.New("is not a text: save it as UTF-8")
 	}

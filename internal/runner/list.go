@@ -1,9 +1,7 @@
 package runner
 
 import (
-	"bytes"
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -12,10 +10,11 @@ import (
 	"strings"
 	"time"
 	"unicode"
-	"unicode/utf16"
 	"unicode/utf8"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/quorumlock/quorumlock/internal/textfile"
 )
 
 // This file reads the list of redlock spread from a command.
@@ -158,9 +157,9 @@ func (t tail) suffix() string {
 // It refuses what is no text in UTF-8 or UTF-16. If it guessed, two hosts could take the same line
 // for two keys.
 func parseList(raw []byte) ([]string, error) {
-	text, err := decode(raw)
-	if err != nil {
-		return nil, err
+	text, whole := textfile.Decode(raw)
+	if !whole {
+		return nil, errors.New("it has printed UTF-16 with half a character: save the list as UTF-8")
 	}
 	text = strings.TrimSuffix(text, "\x1a") // copy of Windows ends a file with ^Z
 	text = strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(text)
@@ -188,22 +187,3 @@ func parseList(raw []byte) ([]string, error) {
 func isBlank(r rune) bool { return unicode.IsSpace(r) || r == '\ufeff' || r == '\u200b' }
 
 func isControl(r rune) bool { return unicode.IsControl(r) && r != '\t' }
-
-// decode converts a text that begins with a byte-order mark of UTF-16. Other texts stay as they are.
-func decode(raw []byte) (string, error) {
-	var order binary.ByteOrder
-	switch {
-	case bytes.HasPrefix(raw, []byte("\xfe\xff")):
-		order = binary.BigEndian
-	case bytes.HasPrefix(raw, []byte("\xff\xfe")):
-		order = binary.LittleEndian
-	default:
-		return string(raw), nil
-	}
-	if len(raw)%2 != 0 {
-		return "", errors.New("it has printed UTF-16 with half a character: save the list as UTF-8")
-	}
-	units := make([]uint16, len(raw)/2)
-	_, _ = binary.Decode(raw, order, units) // there is enough
-	return string(utf16.Decode(units)), nil
-}

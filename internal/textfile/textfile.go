@@ -1,0 +1,25 @@
+// Package textfile decodes what editors and shells save as text.
+package textfile
+
+import (
+	"bytes"
+	"encoding/binary"
+	"unicode/utf16"
+)
+
+// Decode converts a text that begins with a byte-order mark of UTF-16 to UTF-8, and keeps the mark.
+// Other texts stay as they are. whole is false if half a character at the end is left out.
+func Decode(raw []byte) (text string, whole bool) {
+	var order binary.ByteOrder
+	switch {
+	case bytes.HasPrefix(raw, []byte("\xfe\xff")):
+		order = binary.BigEndian
+	case bytes.HasPrefix(raw, []byte("\xff\xfe")):
+		order = binary.LittleEndian
+	default:
+		return string(raw), true
+	}
+	units := make([]uint16, len(raw)/2)
+	_, _ = binary.Decode(raw, order, units) // there is enough
+	return string(utf16.Decode(units)), len(raw)%2 == 0
+}

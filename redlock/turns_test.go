@@ -126,16 +126,26 @@ func TestReservedKeyInABurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
 		near, _ := nodes.process(t, redlock.Config{}, 0)
-		far, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second}, 100*time.Millisecond)
+		// Lock itself may return later: votes that came in different exchanges must be confirmed (R2).
+		granted := make(chan time.Time, 3)
+		observer := &redlock.Observer{Answered: func(_ context.Context, a redlock.Answer) {
+			if a.Key == "k" && a.Op == "grant" && a.Done {
+				granted <- time.Now()
+			}
+		}}
+		far, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second, Observer: observer}, 100*time.Millisecond)
 		mustUnlock(t, mustLock(t, far, "warm up"))
-		lease, got := mustLock(t, near, "k"), make(chan time.Time)
-		go func() { mustLock(t, far, "k"); got <- time.Now() }()
+		lease := mustLock(t, near, "k")
+		var waiter sync.WaitGroup
+		defer waiter.Wait()
+		waiter.Go(func() { mustLock(t, far, "k") })
 		time.Sleep(time.Second)
 		defer burst(t, far, 2000)()
 		released := time.Now()
 		mustUnlock(t, lease)
-		if took := (<-got).Sub(released); took > 800*time.Millisecond {
-			t.Errorf("got the key after %v, want 600ms, for which it is reserved", took)
+		<-granted
+		if took := (<-granted).Sub(released); took > 800*time.Millisecond {
+			t.Errorf("a majority granted the key after %v, want 600ms, for which it is reserved", took)
 		}
 	})
 }

@@ -24,8 +24,8 @@ type want struct {
 	//	resume            Resume is tryAcquire for the keys of a ticket
 	way func(*call, context.Context) (*Lease, *failure)
 
-	// patience is for how long it asks again while votes are split; 0: it waits for holders. Once
-	// begins with more.
+	// patience is for how long it asks again while votes are split; 0: it waits for holders.
+	// [Locker.Once] sets it to its atLeast.
 	patience time.Duration
 	// insists says that it asks even while no majority grants locks, and hears every node.
 	insists bool

@@ -49,24 +49,24 @@ func (v view) isOtherMember() bool {
 
 // verdict is what a client makes of one of its nodes.
 type verdict struct {
-	refusal *node.Error // why its votes do not count, or nil
-	update  node.Update // what the node must store
+	excluded *node.Error // why its votes do not count, or nil
+	update   node.Update // what the node must store
 }
 
 // standing returns the one answer to whether a node may vote. In mode Plain, nodes remember
 // nothing.
 func (v view) standing(judged verdict, plain bool) *node.Standing {
 	if plain {
-		if judged.refusal == nil || judged.refusal.Code != node.WrongServer {
+		if judged.excluded == nil || judged.excluded.Code != node.WrongServer {
 			return &node.Standing{}
 		}
-		return &node.Standing{Excluded: judged.refusal}
+		return &node.Standing{Excluded: judged.excluded}
 	}
 	return &node.Standing{
 		Meta:      v.info.Meta,
 		List:      v.info.List.number(),
 		MaxTTL:    v.info.Settings.MaxTTL,
-		Excluded:  cmp.Or(v.several, v.info.unfit(), judged.refusal),
+		Excluded:  cmp.Or(v.several, v.info.unfit(), judged.excluded),
 		NoWrites:  v.info.noWrites(),
 		Steady:    v.steadyAt,
 		WaitBegan: v.info.WaitBegan(),
@@ -105,24 +105,24 @@ func judge(views []view, m *Members, s node.Settings) (verdicts []verdict, settl
 		})
 		switch {
 		case v.removed:
-			verdicts[i].refusal = node.ErrMoved
+			verdicts[i].excluded = node.ErrMoved
 		case v.info.Clock == 0 || v.info.unfit() != nil:
 		case m.List != nil && v.memberID == "":
-			verdicts[i].refusal = unlistedError(m.List)
+			verdicts[i].excluded = unlistedError(m.List)
 		case v.isOtherMember():
-			verdicts[i].refusal = node.ErrWrongServer
+			verdicts[i].excluded = node.ErrWrongServer
 		case twin >= 0:
-			verdicts[i].refusal = sameServerError(others[twin].addr)
+			verdicts[i].excluded = sameServerError(others[twin].addr)
 			// Otherwise, a name may be wrong for a while.
-			verdicts[i].refusal.Permanent = m.List == nil || v.info.Meta != ""
+			verdicts[i].excluded.Permanent = m.List == nil || v.info.Meta != ""
 		case m.List.OtherDeployment(v.info) != nil:
-			verdicts[i].refusal = m.List.OtherDeployment(v.info)
+			verdicts[i].excluded = m.List.OtherDeployment(v.info)
 		case m.List == nil && v.info.isPartOf(s):
 			answered, blank = answered.With(i), blank.With(i)
 		case v.info.List.number() >= m.List.number() && v.info.Refuses(s) != nil:
-			verdicts[i].refusal = v.info.Refuses(s)
+			verdicts[i].excluded = v.info.Refuses(s)
 			if v.info.List == nil && v.info.Settings.Nodes != s.Nodes {
-				split = verdicts[i].refusal
+				split = verdicts[i].excluded
 			}
 		case v.info.List.number() > m.List.number():
 			// It must not be replaced: this client is closing, or only now learns of it.
@@ -157,18 +157,18 @@ func judge(views []view, m *Members, s node.Settings) (verdicts []verdict, settl
 		own, lost := v.info.List.number(), blank.Has(i)
 		switch {
 		case split != nil:
-			verdict.refusal = split
+			verdict.excluded = split
 		case disputed != 0:
-			verdict.refusal = disputedError(list)
+			verdict.excluded = disputedError(list)
 		case lost && !sure:
-			verdict.refusal = newNodeError(m, false)
+			verdict.excluded = newNodeError(m, false)
 		case lost && list == nil:
-			verdict.refusal = newNodeError(m, true)
+			verdict.excluded = newNodeError(m, true)
 			verdict.update = node.Update{Settings: true, From: v.info.Nodes, Nodes: forming(cmp.Or(v.info.ID, rand.Text()), s.Nodes)}
 		case list == nil && v.info.isForming():
-			verdict.refusal = newNodeError(m, false)
+			verdict.excluded = newNodeError(m, false)
 			if wait := v.info.RestartWait(); wait > 0 {
-				verdict.refusal = node.WaitError(wait, false)
+				verdict.excluded = node.WaitError(wait, false)
 			}
 			if all && blank == 0 {
 				verdict.update = node.Update{From: v.info.Nodes, Nodes: v.info.ID}
@@ -183,7 +183,7 @@ func judge(views []view, m *Members, s node.Settings) (verdicts []verdict, settl
 				verdict.update = node.Update{Settings: replaces, From: v.info.Nodes, Nodes: value}
 			}
 			if lost || id != v.info.ID {
-				verdict.refusal = newNodeError(m, true)
+				verdict.excluded = newNodeError(m, true)
 			}
 		}
 	})

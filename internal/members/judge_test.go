@@ -82,10 +82,10 @@ func TestJudge(t *testing.T) {
 		verdicts, _ := judge(views, m, s)
 		for i, v := range verdicts {
 			// A call that began while the server was a voter must ask again.
-			if v.refusal != nil && v.refusal.Permanent && !rule.Has(i) {
-				t.Errorf("%s: %s is no voter, and its error ends calls: %v", nodes, views[i].addr, v.refusal)
+			if v.excluded != nil && v.excluded.Permanent && !rule.Has(i) {
+				t.Errorf("%s: %s is no voter, and its error ends calls: %v", nodes, views[i].addr, v.excluded)
 			}
-			if v.refusal == nil && views[i].info.Clock > 0 {
+			if v.excluded == nil && views[i].info.Clock > 0 {
 				votes += views[i].addr
 			}
 			if strings.Contains(v.update.Nodes, "{") {

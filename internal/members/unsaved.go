@@ -106,12 +106,12 @@ func (g *Group) spreadUnsaved(m *Members, verdicts []verdict) {
 	}
 	for _, n := range m.Voters {
 		info, v := g.views[n.Index].info, &verdicts[n.Index]
-		if v.refusal != nil || info.Meta == "" || info.CannotVote() != nil || info.List.number() > m.Number {
+		if v.excluded != nil || info.Meta == "" || info.CannotVote() != nil || info.List.number() > m.Number {
 			continue
 		}
 		void := g.unsaved.voids(info)
 		if void {
-			v.refusal = errUnsaved
+			v.excluded = errUnsaved
 		}
 		if void || !maps.Equal(info.unsaved, g.unsaved) {
 			v.update.Unsaved = g.unsaved.String()

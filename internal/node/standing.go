@@ -11,7 +11,8 @@ import (
 
 // Standing is the one answer to whether a node may vote: with which list, from when on, and if not,
 // why not. Package members makes it, whenever it learns something new. It does not change.
-// [Standing.refuses] applies it to a request.
+// [Standing.refuses] applies it to a request. The restart wait is kept by the server itself, by its
+// own clock: [Standing.waitError] says for how long.
 //
 // Requests carry its Meta, and the server refuses them if it has another one. So a vote always
 // comes from the server, and the data, that the Standing is about.

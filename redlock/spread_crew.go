@@ -243,7 +243,7 @@ func (c *crew) work(t *task) {
 	lease, err := lock(t.ctx, c.prefix+t.key)
 	if err != nil {
 		if !t.adopted && t.ctx.Err() == nil && !errors.Is(err, ErrClosed) {
-			sleep(t.ctx, c.noteReturn(t, err))
+			sleep(t.ctx, c.noteReturn(t, lockFailed, err))
 		}
 		return
 	}
@@ -256,7 +256,7 @@ func (c *crew) work(t *task) {
 			return
 		}
 		// The lease stays meanwhile: otherwise others would take the key for one without an owner.
-		sleep(t.ctx, c.noteReturn(t, err))
+		sleep(t.ctx, c.noteReturn(t, callFailed, err))
 	}
 }
 
@@ -297,8 +297,15 @@ func (c *crew) noteCall(t *task) bool {
 // mostFailuresLogged is how many failures get a line of their own between two events.
 const mostFailuresLogged = 20
 
-// noteReturn notes how fn or the lock has ended, and returns the pause before the next try.
-func (c *crew) noteReturn(t *task, err error) time.Duration {
+// What the logger is told of a key.
+const (
+	callFailed = "redlock: spread: failed, and will be tried again"
+	lockFailed = "redlock: spread: cannot lock a key, and will try again"
+)
+
+// noteReturn notes how fn or the lock has ended, and returns the pause before the next try. It logs
+// an error with message.
+func (c *crew) noteReturn(t *task, message string, err error) time.Duration {
 	pause := c.locker.spreadRound()
 	c.mu.Lock()
 	if err == nil {
@@ -322,7 +329,7 @@ func (c *crew) noteReturn(t *task, err error) time.Duration {
 	}
 	pause -= rand.N(pause / 4) // keys that fail together are not tried together
 	if logs {
-		c.locker.cfg.Logger.Warn("redlock: spread: failed, and will be tried again", "key", c.prefix+t.key,
+		c.locker.cfg.Logger.Warn(message, "key", c.prefix+t.key,
 			"failures", count, "pause", pause.Round(time.Millisecond), "error", err.Error())
 	}
 	return pause

@@ -33,7 +33,7 @@ type list struct {
 	log     func(line string)
 
 	known   bool      // the command has once printed a list
-	empty   bool      // the last list was
+	empty   bool      // the last list was empty
 	failure string    // why the last try has failed; empty if it has not
 	said    time.Time // when failure was last said
 }

@@ -44,6 +44,7 @@ func TestListsThatAreNoText(t *testing.T) {
 		inUTF16(binary.LittleEndian, "ada\n"):    "line 1 is no text in UTF-8",
 		"ada\n\n\x1b[34mbots\x1b[0m\n":           `line 3 has a control character: "\x1b[34mbots`,
 		inUTF16(binary.BigEndian, "\ufeffa")[:3]: "half a character",
+		"\xfe\xff\xd8\x3d\x00a":                  "half a character",
 	} {
 		if got, err := parseList([]byte(text)); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: got %q, %v; want %s", text, got, err, want)

@@ -30,7 +30,7 @@ type SpreadSpec struct {
 	Grace time.Duration
 	Quiet bool // do not say when workers begin, and when they end as they were asked to
 
-	// As in [Spec].
+	// As in [Spec], but a worker always gets two signals: Signal is not 0, nor KillAfter negative.
 	Stop      string
 	Signal    syscall.Signal
 	KillAfter time.Duration
@@ -49,8 +49,8 @@ const (
 // when another process takes its key over, or its line leaves the list.
 //
 // After SIGHUP, SIGINT, SIGQUIT or SIGTERM, the process hands its keys over, and Spread returns 0.
-// After a second one, it ends all workers without waiting for successors. log and the results are
-// as for Run. Spread may be called once in a process.
+// After a second one other than SIGHUP, it ends all workers without waiting for successors. log and
+// the results are as for Run. Spread may be called once in a process.
 func Spread(addrs []string, cfg redlock.Config, spec SpreadSpec, log func(line string)) (code int, err error) {
 	messages := newMessages(log, maxSpreadMessages)
 	outliveStderr()

@@ -412,3 +412,43 @@ func TestSpreadBlockedStderr(t *testing.T) {
 	until(t, "the end of redlock", func() bool { return !runs(a.Process.Pid) })
 	a.exits(0)
 }
+
+// A signal for the workers that run does not reach one that waits for its start.
+func TestSpreadSignalBeforeTheStart(t *testing.T) {
+	t.Parallel()
+	s := &spread{
+		SpreadSpec: SpreadSpec{Argv: []string{"sh", "-c", "sleep 1", "sh"}, Signal: unix.SIGTERM},
+		log:        func(line string) { t.Log(line) },
+		cfg:        redlock.Config{TTL: redlock.DefaultTTL},
+		path:       "/bin/sh",
+		starts:     time.NewTicker(time.Hour),
+		hurry:      t.Context(),
+		runs:       make(map[string]*run),
+	}
+	defer s.starts.Stop()
+	var err error
+	s.steps, err = newSteps(Spec{Signal: s.Signal}, s.cfg)
+	must(t, err)
+	key, ended := t.TempDir(), make(chan error)
+	lease, err := dial(t, nodes).Lock(t.Context(), key)
+	must(t, err)
+	go func() { ended <- s.work(lease.Context(t.Context()), "line") }()
+	until(t, "the run", func() bool { return s.runOf(key) != nil })
+	s.forward(unix.SIGUSR1)
+	s.starts.Reset(time.Millisecond)
+	must(t, <-ended)
+}
+
+// Each key that cannot be locked is named, and the other keys get their workers.
+func TestSpreadKeysThatCannotBeLocked(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, nodes, polite, "1", "2", "3")
+	for _, addr := range nodes.Addrs() {
+		client := redis.NewClient(&redis.Options{Addr: addr})
+		defer client.Close()
+		must(t, client.MSet(t.Context(), f.spec.Prefix+"1", "data", f.spec.Prefix+"2", "data").Err())
+	}
+	a := f.join("a", "a:1")
+	a.says("cannot lock a key, and will try again (key: " + f.spec.Prefix + "1")
+	a.says("cannot lock a key, and will try again (key: " + f.spec.Prefix + "2")
+}

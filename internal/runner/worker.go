@@ -46,6 +46,9 @@ func (s *spread) work(ctx context.Context, line string) error {
 	if !s.awaitStart(ctx, r) {
 		return nil
 	}
+	for len(r.worker.signals) > 0 { // they were for the workers that ran then
+		<-r.worker.signals
+	}
 	if !s.Quiet {
 		r.log("starting")
 	}

@@ -4,11 +4,12 @@ package textfile
 import (
 	"bytes"
 	"encoding/binary"
+	"slices"
 	"unicode/utf16"
 )
 
 // Decode converts a text that begins with a byte-order mark of UTF-16 to UTF-8, and keeps the mark.
-// Other texts stay as they are. whole is false if half a character at the end is left out.
+// Other texts stay as they are. whole is false if the text has half a character.
 func Decode(raw []byte) (text string, whole bool) {
 	var order binary.ByteOrder
 	switch {
@@ -21,5 +22,6 @@ func Decode(raw []byte) (text string, whole bool) {
 	}
 	units := make([]uint16, len(raw)/2)
 	_, _ = binary.Decode(raw, order, units) // there is enough
-	return string(utf16.Decode(units)), len(raw)%2 == 0
+	runes := utf16.Decode(units)
+	return string(runes), len(raw)%2 == 0 && slices.Equal(utf16.Encode(runes), units)
 }

@@ -2,16 +2,17 @@ package redlock
 
 import "context"
 
-// maxEntered is how many calls may be between their beginning and their first sleep. It is as many as
-// the nodes answer at a time.
+// maxEntered is how many calls may be between their beginning and their first sleep. It is as many
+// as the nodes answer at a time.
 const maxEntered = 2048
 
 // entrance lets calls begin, in the order in which they came. It has a value for each call that has
 // entered. A call leaves when it returns, or has to wait for a holder.
 //
-// The other calls of a burst wait in front of it. They have allocated next to nothing, and their stacks
-// have not grown. That matters because Go has one line for all goroutines that can run: the one that
-// reads the replies to extends gets its turn when 100,000 callers before it have had theirs.
+// The other calls of a burst wait in front of it. They have allocated next to nothing, and their
+// stacks have not grown. That matters because Go has one line for all goroutines that can run: the
+// one that reads the replies to extends gets its turn when 100,000 callers before it have had
+// theirs.
 type entrance chan struct{}
 
 func newEntrance() entrance { return make(entrance, maxEntered) }

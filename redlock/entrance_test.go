@@ -14,8 +14,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// Of a burst, 2,048 calls begin at a time, whatever they lock. The others end with their contexts, or
-// when the locker is closed.
+// Of a burst, 2,048 calls begin at a time, whatever they lock. The others end with their contexts,
+// or when the locker is closed.
 func TestEntrance(t *testing.T) {
 	type lock func(ctx context.Context, l *redlock.Locker, key string) (*redlock.Lease, error)
 	for name, lock := range map[string]lock{
@@ -64,7 +64,8 @@ func TestEntrance(t *testing.T) {
 	}
 }
 
-// Callers that wait for a holder keep no other call from beginning, and each is told once why it waits.
+// Callers that wait for a holder keep no other call from beginning, and each is told once why it
+// waits.
 func TestWaitersLeaveTheEntrance(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		const callers = 3000

@@ -31,8 +31,8 @@ type Holder struct {
 // Holder asks all nodes once who has key. The result may have changed when Holder returns: it says
 // where to forward a request, and is never a permission.
 //
-// The error matches [ErrNoQuorum] when the result depends on nodes that do not answer. Holder is safe
-// for concurrent use.
+// The error matches [ErrNoQuorum] when the result depends on nodes that do not answer. Holder is
+// safe for concurrent use.
 func (l *Locker) Holder(ctx context.Context, key string) (Holder, error) {
 	return l.holder(ctx, "holder", key)
 }
@@ -69,8 +69,8 @@ func (l *Locker) holder(ctx context.Context, op, key string) (Holder, error) {
 	return Holder{}, l.errorOf(op, key, failed)
 }
 
-// agreedHolder returns whom a majority of the nodes names, or nobody if no holder can have a majority.
-// It reports false if that depends on nodes whose replies have errors.
+// agreedHolder returns whom a majority of the nodes names, or nobody if no holder can have a
+// majority. It reports false if that depends on nodes whose replies have errors.
 func agreedHolder(rule quorum.Rule, replies []protocol.Reply) (_ Holder, known bool) {
 	var answered quorum.Set
 	for i, r := range replies {

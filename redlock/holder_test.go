@@ -13,7 +13,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// Holder says who has a key, since when and for how long, in one round trip, also while a node hangs.
+// Holder says who has a key, since when and for how long, in one round trip, also while a node
+// hangs.
 func TestHolder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const trip = 20 * time.Millisecond
@@ -94,8 +95,8 @@ func TestHeldErrorInOneProcess(t *testing.T) {
 	})
 }
 
-// Nobody has a key of which no majority can have the same holder. If that depends on a node that does
-// not answer, Holder says so.
+// Nobody has a key of which no majority can have the same holder. If that depends on a node that
+// does not answer, Holder says so.
 func TestHolderOfAMinority(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})

@@ -104,8 +104,8 @@ func (c *crew) assign(own map[string]bool) {
 	c.wakeUp()
 }
 
-// review ends a task whose key is not the crew's any more, or offers the key to others. Callers hold
-// mu.
+// review ends a task whose key is not the crew's any more, or offers the key to others. Callers
+// hold mu.
 func (c *crew) review(t *task) {
 	own, listed := c.own[t.key]
 	switch {
@@ -260,8 +260,8 @@ func (c *crew) work(t *task) {
 	}
 }
 
-// release unlocks a lease of a task. One that was lost or closed has left its key on the nodes, so that
-// no other process begins before fn has returned, or the key has expired.
+// release unlocks a lease of a task. One that was lost or closed has left its key on the nodes, so
+// that no other process begins before fn has returned, or the key has expired.
 func release(lease *Lease) {
 	if err := lease.Unlock(context.Background()); errors.Is(err, ErrLost) || errors.Is(err, ErrUnlocked) {
 		lease.releaseKept()
@@ -284,7 +284,8 @@ func (c *crew) noteLease(t *task, lease *Lease) {
 	c.review(t)
 }
 
-// noteCall notes that fn is about to be called. It reports false if it must not be: the crew leaves.
+// noteCall notes that fn is about to be called. It reports false if it must not be: the crew
+// leaves.
 func (c *crew) noteCall(t *task) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -356,8 +357,8 @@ func (c *crew) finish(t *task) {
 	c.wakeUp()
 }
 
-// failing returns the keys that have failed at least twice in a row. It forgets the failures of a key
-// whose next call has lasted for longestPause. Callers hold mu.
+// failing returns the keys that have failed at least twice in a row. It forgets the failures of a
+// key whose next call has lasted for longestPause. Callers hold mu.
 func (c *crew) failing() (keys []string) {
 	for key, f := range c.failures {
 		if !f.retried.IsZero() && time.Since(f.retried) >= longestPause {

@@ -61,8 +61,8 @@ func (s *spread) readLists(ctx context.Context, read func(context.Context) ([]st
 	}
 }
 
-// logList tells the logger when the list begins to fail, and when it works again. It reports whether
-// it fails now.
+// logList tells the logger when the list begins to fail, and when it works again. It reports
+// whether it fails now.
 func (s *spread) logList(failed bool, err error) bool {
 	logger := s.locker.cfg.Logger
 	if err != nil && !failed {

@@ -31,8 +31,8 @@ type Process struct {
 	FailingKeys []string `json:"failing_keys,omitempty"` // some of them, with the prefix
 }
 
-// members returns the processes that share the keys of prefix; none if no majority of the nodes says
-// who they are. A node that does not say it gets a Warning.
+// members returns the processes that share the keys of prefix; none if no majority of the nodes
+// says who they are. A node that does not say it gets a Warning.
 func (d *Deployment) members(ctx context.Context, rule quorum.Rule, nodes []Node, prefix string) []protocol.Member {
 	var mu sync.Mutex // guards known and answered
 	known := make(map[int][]protocol.Member)

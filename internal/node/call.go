@@ -42,8 +42,10 @@ func (n *Node) appendCalls(calls []scriptCall, requests []*pending) []scriptCall
 	return calls
 }
 
-// countForCall returns how many of the first requests share a call. No two usual grants of a call
-// have the same fence counter: lua/free.lua relies on that.
+// countForCall returns how many of the first requests share a call.
+//
+// No two usual grants of a call have the same fence counter, and so no two have the same key.
+// Exclusion depends on that: lua/free.lua would grant both.
 func (n *Node) countForCall(requests []*pending) int {
 	first := requests[0]
 	if len(requests) == 1 || first.alone {

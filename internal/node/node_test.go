@@ -244,7 +244,8 @@ func TestLeaveAfterGrants(t *testing.T) {
 }
 
 // The first part of the script that grants, which answers the usual call, gives the fences that the
-// second part gives: whatever the counter, the proposal and the node's clock are, and for readers too.
+// second part gives: whatever the counter, the proposal and the node's clock are, and for readers
+// too.
 func TestUsualCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := usedServer(t)

@@ -49,9 +49,9 @@ type refused struct {
 	why *Error
 }
 
-// refuseLater tells the Sink of a request why it is not sent. Another goroutine does that, because the
-// caller may have locked a mutex that the Sink needs. One goroutine tells all that have come by then.
-// Callers hold mu.
+// refuseLater tells the Sink of a request why it is not sent. Another goroutine does that, because
+// the caller may have locked a mutex that the Sink needs. One goroutine tells all that have come by
+// then. Callers hold mu.
 func (q *requestQueue) refuseLater(r *Request, why *Error) {
 	q.refused = append(q.refused, refused{r, why})
 	if len(q.refused) > 1 {

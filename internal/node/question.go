@@ -26,7 +26,8 @@ func Who(key string) *Request {
 // MaxTakenKeys is how many keys a request of [Taken] may have.
 const MaxTakenKeys = maxScriptKeys
 
-// Taken returns a request that asks which of the keys exist. The reply's Taken has a digit for each.
+// Taken returns a request that asks which of the keys exist. The reply's Taken has a digit for
+// each.
 func Taken(keys []string) *Request {
 	return &Request{Op: read, owner: NewOwner("", keys...), script: &holdersScript, args: []any{len(keys), "taken"}}
 }
@@ -66,8 +67,8 @@ func (n *Node) readMembers(c *scriptCall, reply []any) bool {
 	return true
 }
 
-// ReadMembers returns who shares the keys with this prefix, as the server behind client knows it. It
-// changes nothing.
+// ReadMembers returns who shares the keys with this prefix, as the server behind client knows it.
+// It changes nothing.
 func ReadMembers(ctx context.Context, client redis.Scripter, prefix string) ([]protocol.Member, error) {
 	reply, err := client.Eval(ctx, membersScript.source, []string{membersKey(prefix)}, "", 0, "").StringSlice()
 	if err != nil || len(reply) == 0 {

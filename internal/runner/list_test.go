@@ -52,8 +52,8 @@ func TestListsThatAreNoText(t *testing.T) {
 	}
 }
 
-// A command that fails gives no list, not even a part. The user is told why, once, and when it works
-// again.
+// A command that fails gives no list, not even a part. The user is told why, once, and when it
+// works again.
 func TestListFails(t *testing.T) {
 	t.Parallel()
 	for command, want := range map[string]string{

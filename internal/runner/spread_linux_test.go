@@ -42,7 +42,8 @@ func spreadAsHost(task string) int {
 	return code
 }
 
-// fleet is the hosts of one test, each a process, with their list and what their workers have noted.
+// fleet is the hosts of one test, each a process, with their list and what their workers have
+// noted.
 type fleet struct {
 	t     *testing.T
 	nodes *testbed.Bed
@@ -161,8 +162,8 @@ func (f *fleet) checkAskedOnce(workers int) {
 	}
 }
 
-// A host that joins gets its share, and one that gets SIGTERM hands all over. Each worker has got one
-// signal, and has ended before its successor begins.
+// A host that joins gets its share, and one that gets SIGTERM hands all over. Each worker has got
+// one signal, and has ended before its successor begins.
 func TestSpreadHandsOver(t *testing.T) {
 	t.Parallel()
 	f := newFleet(t, nodes, polite, "1", "2", "3", "4")
@@ -296,8 +297,8 @@ func TestSpreadOutage(t *testing.T) {
 	}
 }
 
-// A worker gets its line as it is, and nothing to read. Neither a worker nor the command of the list
-// has a pipe of a watchdog. SIGUSR1 reaches all workers.
+// A worker gets its line as it is, and nothing to read. Neither a worker nor the command of the
+// list has a pipe of a watchdog. SIGUSR1 reaches all workers.
 func TestSpreadWhatAWorkerGets(t *testing.T) {
 	t.Parallel()
 	lines := []string{`$(touch run) 'a  "b" *`, "-n", `c\d;e`}
@@ -355,8 +356,8 @@ func pipesOf(pid int) []string {
 	return slices.DeleteFunc(all(pid), func(pipe string) bool { return slices.Contains(ofTests, pipe) })
 }
 
-// A worker that fails is named, and started again. Its starts leave neither files nor zombies behind,
-// although each leaves a daemon.
+// A worker that fails is named, and started again. Its starts leave neither files nor zombies
+// behind, although each leaves a daemon.
 func TestSpreadWorkerFails(t *testing.T) {
 	t.Parallel()
 	f := newFleet(t, nodes, `setsid sh -c 'echo "daemon a $$ -" >>events; sleep 0.3' 9>&- & sleep 0.1; note began; exit 3`, "1")

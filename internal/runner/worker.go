@@ -83,9 +83,9 @@ func (s *spread) newRun(lease *redlock.Lease, line string) *run {
 	}
 }
 
-// awaitStart waits until it is a worker's turn to start, and the nodes have just extended its lease.
-// That lease may be old: the library keeps it from one start to the next. awaitStart reports false
-// if ctx ends first.
+// awaitStart waits until it is a worker's turn to start, and the nodes have just extended its
+// lease. That lease may be old: the library keeps it from one start to the next. awaitStart reports
+// false if ctx ends first.
 func (s *spread) awaitStart(ctx context.Context, r *run) bool {
 	for {
 		select {

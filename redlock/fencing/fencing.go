@@ -7,9 +7,9 @@
 // statement or transaction of SQL, whose result [Written] reads, or by one script of Redis, a
 // [Script].
 //
-// Readers (Locker.RLock) have fences, too. The storage then makes two checks. It refuses a read whose
-// fence is smaller than that of a write, and a write whose fence is not larger than that of a read:
-// see [Read] and [Script.Read].
+// Readers (Locker.RLock) have fences, too. The storage then makes two checks. It refuses a read
+// whose fence is smaller than that of a write, and a write whose fence is not larger than that of a
+// read: see [Read] and [Script.Read].
 //
 // The largest fence must be kept as long and as safely as the data: storage that forgets it accepts
 // a stale holder.

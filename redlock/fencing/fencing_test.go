@@ -158,8 +158,8 @@ func TestWritten(t *testing.T) {
 	}
 }
 
-// A read is refused below the fence of a write, whatever other readers have. A write is refused up to
-// the fence of a read.
+// A read is refused below the fence of a write, whatever other readers have. A write is refused up
+// to the fence of a read.
 func TestReadersAndWriters(t *testing.T) {
 	for _, base := range []uint64{0, 3591778160616448} { // made up, and as large as real fences are
 		readAndWrite(t, base)

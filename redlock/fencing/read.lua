@@ -3,8 +3,8 @@
 -- KEYS and ARGV are as in fenced.lua, and so are the replies.
 --
 -- After a read, no writer with this fence or a smaller one may write. The key then has the value
--- "LEAST.00…0WRITTEN": the smallest fence that may still write, and the fence of the last write. With
--- twenty zeros, the number is LEAST. So fenced.lua of every version refuses those writers.
+-- "LEAST.00…0WRITTEN": the smallest fence that may still write, and the fence of the last write.
+-- With twenty zeros, the number is LEAST. So fenced.lua of every version refuses those writers.
 do
   local key, fence = table.remove(KEYS), tonumber(table.remove(ARGV))
   local stored = redis.call('GET', key) or '0'

@@ -76,8 +76,8 @@ func Observer(options ...Option) *redlock.Observer {
 	}
 }
 
-// startCounters lets the counters of trouble appear with 0. That is not done in [Observer]: a global
-// provider that is set later ignores what came before.
+// startCounters lets the counters of trouble appear with 0. That is not done in [Observer]: a
+// global provider that is set later ignores what came before.
 func (o *observer) startCounters(ctx context.Context) {
 	o.once.Do(func() {
 		o.lost.Add(ctx, 0, o.with(labels{}))

@@ -23,7 +23,8 @@ local page = redis.call('SCAN', ARGV[1], 'COUNT', ARGV[2], 'TYPE', 'string')
 local reply = {page[1], #page[2], ''}
 
 local function look_at(key)
-  -- PTTL comes first: it does not count as a use of the key, by which a cache decides what to evict.
+  -- PTTL comes first: it does not count as a use of the key, by which a cache decides what to
+  -- evict.
   local left = redis.pcall('PTTL', key)
   if type(left) == 'number' and left < 0 then
     return

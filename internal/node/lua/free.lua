@@ -73,7 +73,8 @@ local for_readers = string.byte(ARGV[1], -1) == 114 -- 'r'
 -- In the usual call, no key is taken and no grant was undone. For readers, no process waits either.
 local usual = #ARGV == options_at and now >= ready
 usual = usual and redis.call('EXISTS', unpack(KEYS, for_readers and 3 or 4)) == 0
-local fences, as_proposed = {}, true -- by n: those that are not as proposed
+local fences = {} -- by n; nil: the proposal
+local as_proposed = true
 local given, proposal -- grants that began together have the same one
 for n = 1, usual and count or 0 do
   if ARGV[5 + 2 * n] ~= given then
@@ -99,8 +100,9 @@ if usual then
   redis.call('HSET', KEYS[2], unpack(ARGV, 6, owners_at))
   local call, ttl = redis.call, ARGV[5]
   for n = 1, count do
-    -- NX is not needed: no key exists, and none stands twice. With GET the reply is nil, where OK
-    -- would cost a Lua table. This and the one EXISTS take 6 % off a node's time.
+    -- NX is not needed: no key exists, and countForCall in call.go lets none stand twice.
+    -- With GET the reply is nil, where OK would cost a Lua table. That and the one EXISTS take 6 %
+    -- off a node's time.
     call('SET', KEYS[4 + n], ARGV[owners_at + n], 'PX', ttl, 'GET')
   end
   return reply

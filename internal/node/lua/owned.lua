@@ -1,6 +1,6 @@
--- owned: the first part of the script that deletes keys that still have their owner, or reserves them
--- for waiting processes. It answers the usual call, in which every key has its owner and no process
--- waits, and leaves all others to releases.lua.
+-- owned: the first part of the script that deletes keys that still have their owner, or reserves
+-- them for waiting processes. It answers the usual call, in which every key has its owner and no
+-- process waits, and leaves all others to releases.lua.
 --
 -- KEYS   quorumlock:tombstones, quorumlock:waiting; then the keys
 -- ARGV   two as in queue.lua; the time until which a grant of one of these owners may still arrive,

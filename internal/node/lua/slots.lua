@@ -1,5 +1,5 @@
--- slots: the slots of semaphores on this node. The script grants has this file behind queue.lua, and
--- uses its functions.
+-- slots: the slots of semaphores on this node. The script grants has this file behind queue.lua,
+-- and uses its functions.
 --
 -- The key of a slot is quorumlock:slot:{NAME}/N. Beside them, quorumlock:slots:… has the limit of a
 -- semaphore, and quorumlock:full:… says that all its slots were just taken.
@@ -19,11 +19,11 @@ local function slots()
     return string.match(key, '^(quorumlock:slot:.*/)%d+$')
   end
 
-  -- look returns what the slots of a semaphore held when this script began: their keys; whether each
-  -- is taken, as '1' or '0' in one text; and whether any key exists. A look at 1000 slots takes a
-  -- server half a millisecond, so all grants of a script share one. When no slot is free, other
-  -- scripts do not look for 50 ms, or until a slot is released: they get an empty text. If again
-  -- is true, the script looks anyway.
+  -- look returns what the slots of a semaphore held when this script began: their keys; whether
+  -- each is taken, as '1' or '0' in one text; and whether any key exists. A look at 1000 slots
+  -- takes a server half a millisecond, so all grants of a script share one. When no slot is free,
+  -- other scripts do not look for 50 ms, or until a slot is released: they get an empty text. If
+  -- again is true, the script looks anyway.
   local looks = {}
   function s.look(key, count, again)
     local name = name_of(key)

@@ -298,3 +298,19 @@ func TestForceWithFullMemory(t *testing.T) {
 		}
 	})
 }
+
+// After a forced unlock, nobody gets the key for as long as its holder believes in the lease (R1).
+func TestForceWaitsForTheHolder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		lease := mustLock(t, all.ready(t, "abc"), "key")
+		synctest.Wait()
+		if k, ended := all.operator(t, "abc", usual).Force(t.Context(), "key", "ops"); !ended {
+			t.Fatalf("got %+v", k)
+		}
+		mustLock(t, all.locker(t, "abc", redlock.Config{}), "key")
+		if err := lease.Err(); !errors.Is(err, redlock.ErrLost) {
+			t.Errorf("another client has the key, and its first holder has got %v", err)
+		}
+	})
+}

@@ -295,3 +295,23 @@ func TestCounterOfTwoKeys(t *testing.T) {
 		}
 	})
 }
+
+// Of two owners that ask for one free key in one exchange, only the first gets it.
+func TestOneKeyTwiceInAnExchange(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := usedServer(t)
+		n := open(t, server).Members.Load().Nodes[0]
+		ask(t, n, node.Ping())
+		server.Slow(time.Millisecond, 0)
+		n.Send(node.Ping()) // the grants wait for this exchange
+		synctest.Wait()
+		proposal := uint64(time.Now().Add(time.Second).UnixMicro() / 64)
+		first := node.NewOwner("first", "key").Grant(time.Second, proposal, node.GrantOptions{})
+		first.Round, first.List, first.Sent = 1, 1, clock.Now()
+		n.Send(first)
+		second := ask(t, n, node.NewOwner("second", "key").Grant(time.Second, proposal, node.GrantOptions{}))
+		if holder, _ := server.Get("key"); second.Vote != protocol.Refused || holder != "first" {
+			t.Errorf("got %+v for the second owner, and %q has the key", second, holder)
+		}
+	})
+}

@@ -114,6 +114,8 @@ func TestLease(t *testing.T) {
 		{"old votes are confirmed", "start 0+100 400 1+100 0+0 1+0", "grant{0 1 2} write_back{0 1}to100 ACQUIRED"},
 		{"the window counts from the start of the extend", "start 0+100 1+100 3000 tick 3400 0+0 1+0 10749 tick", "grant{0 1 2} ACQUIRED extend{0 1 2} EXTENDED ENDED release{0 1 2}"},
 		{"an extend that is late counts while the lease is held", "start 0+100 1+100 3000 tick 3500 tick 0+0 7000 1+0 7900 tick", "grant{0 1 2} ACQUIRED extend{0 1 2} EXTENDED extend{0 1 2}"},
+		{"an extend whose majority comes after the window does not bring the lease back", "start 0+100 1+100 3000 tick 0+0 7900 1+0",
+			"grant{0 1 2} ACQUIRED extend{0 1 2} ENDED release{0 1 2}"},
 		{"a node that lost the key grants it again", "start 0+100 1+100 3000 tick 0- 1+0 2+0", "grant{0 1 2} ACQUIRED extend{0 1 2} grant{0} EXTENDED"},
 		{"a majority that disowns ends the lease", "start 0+100 1+100 3000 tick 0- 1-", "grant{0 1 2} ACQUIRED extend{0 1 2} grant{0} NOT-EXTENDED ENDED release{0 1 2}"},
 		{"release waits for a majority", "start 0+100 1+100 release 0+0 1+0 2+0", "grant{0 1 2} ACQUIRED ENDED release{0 1 2} FINISHED"},

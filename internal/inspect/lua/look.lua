@@ -8,7 +8,7 @@
 --             left as PTTL says it; '' for no holder; 1 if this library has stored the holder; the
 --             name of the holder's process, or ''; the fence counter, or ''; the limit of the
 --             semaphore with the key's name, or ''; how many processes wait, for that semaphore as
---             well; and the names of the first ones, or ''
+--             well; and the names of the first ones, or '', with a mark behind those of readers
 local within, anybody_waits = tonumber(ARGV[1]), redis.call('EXISTS', 'quorumlock:waiting') == 1
 
 local function look_at(key, field)
@@ -28,7 +28,8 @@ local function look_at(key, field)
   for _, waiting in ipairs(anybody_waits and {queue().key_of(key), 'quorumlock:queue:' .. slots} or {}) do
     seen[7] = seen[7] + redis.call('ZCARD', waiting)
     for _, id in ipairs(redis.call('ZRANGE', waiting, 0, 9)) do
-      seen[#seen + 1] = queue().name_of_process(id)
+      local waiter = queue().name_of_process(id)
+      seen[#seen + 1] = waiter ~= '' and reads(id) and waiter .. ' (to read)' or waiter
     end
   end
   return seen

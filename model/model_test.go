@@ -153,7 +153,7 @@ var searches = []struct {
 	{"ticket", "", holds, 1_200_000, "two processes with the ticket, and one without"},
 	{"readers", "FORCE=1", holds, 660_000, "an operator ends the leases of readers by force"},
 	{"readers", "WRITERS=2 FENCES=1", holds, 820_000, "fences of two readers and two writers"},
-	{"readers", "LOSSES=1", holds, 2_000_000, "a node that has readers loses its data"},
+	{"readers", "LOSSES=1", holds, 3_400_000, "a node that has readers loses its data"},
 	{"members", "", holds, 1_900_000, "one of three nodes is replaced"},
 	{"members", "SPLIT=1 OPERATORS=2 LOSSES=1", holds, 570_000, "two operators want different lists, and a node loses its data"},
 	{"members", "GROW=1 LOSSES=1", holds, 530_000, "one node becomes three, and a new one loses its data"},

@@ -120,7 +120,7 @@ var errOwnLease = errors.New("the context comes from a lease of the same key: th
 // pause waits for d. It returns why the call must end, if its ctx ends first or the locker is
 // closed. lost is why its last round was lost.
 func (c *call) pause(ctx context.Context, d time.Duration, lost *failure) *failure {
-	c.leaveEntrance()
+	c.makeRoom()
 	select {
 	case <-time.After(d):
 		return nil

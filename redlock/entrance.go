@@ -1,6 +1,9 @@
 package redlock
 
-import "context"
+import (
+	"context"
+	"runtime"
+)
 
 // maxEntered is how many calls may be between their beginning and their first sleep. It is as many
 // as the nodes answer at a time.
@@ -43,5 +46,15 @@ func (c *call) leaveEntrance() {
 	if c.entered != nil {
 		<-c.entered
 		c.entered = nil
+	}
+}
+
+// makeRoom gives the call's place back before it sleeps. First it goes to the end of Go's line.
+// Otherwise callers that find their keys held would never fill the entrance: each would do all its
+// work ahead of the replies to extends.
+func (c *call) makeRoom() {
+	if c.entered != nil {
+		runtime.Gosched()
+		c.leaveEntrance()
 	}
 }

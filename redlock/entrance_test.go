@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -93,6 +94,36 @@ func TestWaitersLeaveTheEntrance(t *testing.T) {
 		if got := told.Load(); got != callers {
 			t.Errorf("%d callers were told %d times", callers, got)
 		}
+	})
+}
+
+// Callers that find their key held do not all do their work ahead of a goroutine that comes after
+// them, such as the one that reads the replies to extends.
+func TestWaitersFillTheEntrance(t *testing.T) {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // so that goroutines run in one order
+	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
+		const callers = 10_000
+		var began atomic.Int64
+		l := nodes.Locker(redlock.Config{Logger: silent, Observer: &redlock.Observer{
+			Began: func(ctx context.Context, _ redlock.Began) context.Context { began.Add(1); return ctx },
+		}})
+		mustLock(t, l, "held")
+		start := make(chan struct{})
+		var all sync.WaitGroup
+		for range callers {
+			all.Go(func() {
+				<-start
+				_, _ = l.Lock(context.Background(), "held")
+			})
+		}
+		synctest.Wait()
+		close(start)
+		runtime.Gosched()
+		if got := began.Load(); got > callers/2 {
+			t.Errorf("%d of %d calls have begun before the next goroutine ran", got, callers)
+		}
+		_ = l.Close()
+		all.Wait()
 	})
 }
 

@@ -42,6 +42,14 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
+// inBubble runs one world in fake time. go-redis keeps the timers of callers that wait for a
+// connection in a sync.Pool, and a timer of another bubble ends the process: so it empties that.
+func inBubble(t *testing.T, world func(*testing.T)) {
+	synctest.Test(t, world)
+	runtime.GC()
+	runtime.GC() // what the first one has moved out of pools
+}
+
 // The library keeps its promises whatever happens to nodes, network and clocks, within the
 // assumptions of the protocol.
 func TestSim(t *testing.T) {
@@ -50,7 +58,7 @@ func TestSim(t *testing.T) {
 	for s := *seed; s < *seed+uint64(*seeds); s++ {
 		t.Run(fmt.Sprint("seed ", s), func(t *testing.T) {
 			var w *world
-			synctest.Test(t, func(t *testing.T) {
+			inBubble(t, func(t *testing.T) {
 				w = newWorld(t, s)
 				w.run()
 			})
@@ -84,7 +92,7 @@ func TestProcedures(t *testing.T) {
 	for n := *seed; n < *seed+uint64(*seeds); n++ {
 		t.Run(fmt.Sprint("seed ", n), func(t *testing.T) {
 			var s *site
-			synctest.Test(t, func(t *testing.T) {
+			inBubble(t, func(t *testing.T) {
 				s = newSite(t, n)
 				s.run()
 			})
@@ -137,7 +145,7 @@ var terms = flag.Int("terms", 200, "how many terms TestTerms has")
 func TestTerms(t *testing.T) {
 	led := 0
 	for s := *seed; led < *terms && !t.Failed(); s++ {
-		synctest.Test(t, func(t *testing.T) {
+		inBubble(t, func(t *testing.T) {
 			w := newWorld(t, s)
 			w.elects = !w.plain
 			w.spreads = false

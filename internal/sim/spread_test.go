@@ -9,7 +9,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/history"
@@ -127,7 +126,7 @@ func (p *process) serve(ctx context.Context, h *workload.Holding) {
 // keys go back and forth, and none ever has two owners. Afterwards each member gets its share.
 func TestWrongMembers(t *testing.T) {
 	for s := *seed; s < *seed+3; s++ {
-		synctest.Test(t, func(t *testing.T) {
+		inBubble(t, func(t *testing.T) {
 			w := newWorld(t, 42*s+5) // with fences, and with a list of nodes that stays
 			w.wrongMembers()
 			for _, result := range w.history.Check().Results {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/alicebob/miniredis/v2/server"
 
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -311,6 +312,33 @@ func TestForceWaitsForTheHolder(t *testing.T) {
 		mustLock(t, all.locker(t, "abc", redlock.Config{}), "key")
 		if err := lease.Err(); !errors.Is(err, redlock.ErrLost) {
 			t.Errorf("another client has the key, and its first holder has got %v", err)
+		}
+	})
+}
+
+// A client that still has both lists of a change does not bring a ticket back that was used on the
+// new nodes after the change.
+func TestLateCopyDoesNotBringATicketBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abcd")
+		ticket := detach(t, all.ready(t, "abc"), "deploy")
+		late := all.operator(t, "abc", usual)
+		var both *members.Members
+		err := all.operator(t, "abc", usual).Change(t.Context(), addrs("d"), usual, func(Step) {
+			if both == nil || !both.Changing() {
+				both, _ = late.group.Check(t.Context())
+			}
+		})
+		if err != nil || !both.Changing() {
+			t.Fatalf("got %v and the members %v", err, both)
+		}
+		l := all.locker(t, "d", redlock.Config{})
+		if _, err := l.UnlockTicket(t.Context(), ticket); err != nil {
+			t.Fatal(err)
+		}
+		both.Copy(t.Context(), []string{"deploy"}, false)
+		if _, err := l.Resume(t.Context(), ticket); !errors.Is(err, redlock.ErrLost) {
+			t.Errorf("got %v, want ErrLost", err)
 		}
 	})
 }

@@ -47,14 +47,15 @@ func ReadKeys(ctx context.Context, client redis.Scripter, keys []string) ([]Stor
 }
 
 // putKeys stores each value, if its key is free. A value without time is deleted, if it is there.
-func putKeys(ctx context.Context, client redis.Scripter, all []Stored) error {
+// It fails if the server has a newer list of nodes than the one with that number.
+func putKeys(ctx context.Context, client redis.Scripter, list int64, all []Stored) error {
 	var keys []string
 	var args []any
 	for _, s := range all {
 		keys = append(keys, s.Key)
 		args = append(args, string(s.Value), s.Left.Milliseconds())
 	}
-	_, err := runCopy(ctx, client, keys, args)
+	_, err := runCopy(ctx, client, keys, append(args, list))
 	return err
 }
 
@@ -291,7 +292,7 @@ func (c *copier) read(ctx context.Context, keys []string) []onNodes {
 func (c *copier) store(ctx context.Context, byNode [][]Stored) {
 	c.eachWithAVote(func(i int, client *redis.Client) error {
 		for part := range slices.Chunk(byNode[i], copyKeys) {
-			if err := putKeys(ctx, client, part); err != nil {
+			if err := putKeys(ctx, client, c.Number, part); err != nil {
 				return err
 			}
 		}

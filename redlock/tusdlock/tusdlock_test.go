@@ -148,16 +148,20 @@ func TestAsMemoryLocker(t *testing.T) {
 		return l
 	}
 	never := func() { t.Error("asked to unlock while nobody waits") }
-	first, second, asked := newLock(), newLock(), make(chan struct{})
-	if err := first.Lock(t.Context(), func() { close(asked) }); err != nil {
+	// The second one gives up when the first is asked. That takes two seconds if it begins to wait
+	// before the first one listens.
+	ctx, asked := context.WithTimeout(t.Context(), time.Minute)
+	defer asked()
+	first, second := newLock(), newLock()
+	if err := first.Lock(t.Context(), asked); err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-	defer cancel()
 	if err := second.Lock(ctx, never); !errors.Is(err, handler.ErrLockTimeout) {
 		t.Errorf("got %v want ErrLockTimeout", err)
 	}
-	<-asked
+	if !errors.Is(ctx.Err(), context.Canceled) {
+		t.Error("the holder is not asked to unlock")
+	}
 	if err := first.Unlock(); err != nil {
 		t.Error(err)
 	}

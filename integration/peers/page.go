@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"text/template"
 
@@ -141,7 +142,7 @@ func (r *run) curve() *report.Picture {
 	chart := func(scale report.Scale, column string) *report.Chart {
 		chart := &report.Chart{
 			X: report.Axis{Name: "callers", Scale: report.Log, Format: report.Grouped[float64]},
-			Y: report.Axis{Scale: scale, Format: report.Grouped[float64]},
+			Y: report.Axis{Scale: scale, Format: tick},
 		}
 		for _, c := range r.On("callers10").Clients {
 			line := report.Line{Name: c.Title()}
@@ -156,6 +157,14 @@ func (r *run) curve() *report.Picture {
 		{Heading: "Locks per second", Chart: chart(report.Linear, "locks/s")},
 		{Heading: "Median latency, ms", Chart: chart(report.Log, "p50 ms")},
 	}}
+}
+
+// tick returns a value on an axis, which may begin below 1.
+func tick(value float64) string {
+	if value > 0 && value < 1 {
+		return strconv.FormatFloat(value, 'g', 1, 64)
+	}
+	return report.Grouped(value)
 }
 
 // machine prints what the figures were measured on: the processor, how fast 100 small writes get to

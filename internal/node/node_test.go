@@ -275,20 +275,26 @@ func TestUsualCall(t *testing.T) {
 	})
 }
 
+// inOneExchange sends the grants of two owners to a server in one exchange. The first proposes the
+// returned fence, and the second one that is 10 ticks smaller. It returns the reply to the second.
+func inOneExchange(t *testing.T, server *memory.Node, first, second *node.Owner) (proposal uint64, _ protocol.Reply) {
+	n := open(t, server).Members.Load().Nodes[0]
+	ask(t, n, node.Ping())
+	server.Slow(time.Millisecond, 0)
+	n.Send(node.Ping()) // the grants wait for this exchange
+	synctest.Wait()
+	proposal = uint64(time.Now().Add(time.Second).UnixMicro() / 64)
+	grant := first.Grant(time.Second, proposal, node.GrantOptions{})
+	grant.Round, grant.List, grant.Sent = 1, 1, clock.Now()
+	n.Send(grant)
+	return proposal, ask(t, n, second.Grant(time.Second, proposal-10, node.GrantOptions{}))
+}
+
 // A counter that two keys of one exchange share is at least the fence of each.
 func TestCounterOfTwoKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := usedServer(t)
-		n := open(t, server).Members.Load().Nodes[0]
-		ask(t, n, node.Ping())
-		server.Slow(time.Millisecond, 0)
-		n.Send(node.Ping()) // the grants wait for this exchange
-		synctest.Wait()
-		proposal := uint64(time.Now().Add(time.Second).UnixMicro() / 64)
-		first := node.NewOwner("first", "byt").Grant(time.Second, proposal, node.GrantOptions{})
-		first.Round, first.List, first.Sent = 1, 1, clock.Now()
-		n.Send(first)
-		second := ask(t, n, node.NewOwner("second", "daa").Grant(time.Second, proposal-10, node.GrantOptions{}))
+		proposal, second := inOneExchange(t, server, node.NewOwner("first", "byt"), node.NewOwner("second", "daa"))
 		counter := server.HGet("quorumlock:fences", fmt.Sprint(node.FenceField("byt")))
 		if second.Fence != proposal+1 || counter != fmt.Sprint(second.Fence) {
 			t.Errorf("got the fence %d and the counter %s after %d", second.Fence, counter, proposal)
@@ -300,16 +306,7 @@ func TestCounterOfTwoKeys(t *testing.T) {
 func TestOneKeyTwiceInAnExchange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := usedServer(t)
-		n := open(t, server).Members.Load().Nodes[0]
-		ask(t, n, node.Ping())
-		server.Slow(time.Millisecond, 0)
-		n.Send(node.Ping()) // the grants wait for this exchange
-		synctest.Wait()
-		proposal := uint64(time.Now().Add(time.Second).UnixMicro() / 64)
-		first := node.NewOwner("first", "key").Grant(time.Second, proposal, node.GrantOptions{})
-		first.Round, first.List, first.Sent = 1, 1, clock.Now()
-		n.Send(first)
-		second := ask(t, n, node.NewOwner("second", "key").Grant(time.Second, proposal, node.GrantOptions{}))
+		_, second := inOneExchange(t, server, node.NewOwner("first", "key"), node.NewOwner("second", "key"))
 		if holder, _ := server.Get("key"); second.Vote != protocol.Refused || holder != "first" {
 			t.Errorf("got %+v for the second owner, and %q has the key", second, holder)
 		}

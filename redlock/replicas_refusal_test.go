@@ -1,4 +1,4 @@
-package inspect
+package redlock_test
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 	"github.com/alicebob/miniredis/v2/server"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // R6: a promoted replica that refuses writes, for lack of replicas or because it cannot save, cannot
@@ -22,12 +23,12 @@ func TestResumeAfterRefusedWrites(t *testing.T) {
 func resumeAfter(t *testing.T, refusal string) {
 	for refusesFor := time.Second; refusesFor < 2*time.Second; refusesFor += 400 * time.Millisecond {
 		t.Run(refusesFor.String(), func(t *testing.T) {
-			layout{replicas: 2, setting: 2}.run(t, func(g *groups) {
-				first, second, next := g.follower(), g.follower(), g.Servers[1]
-				ticket := g.ticket(first, "k")
+			testutil.Layout{Replicas: 2, Setting: 2}.Run(t, func(g *testutil.Groups) {
+				first, second, next := g.Follower(), g.Follower(), g.Servers[1]
+				ticket := g.Ticket(first, "k")
 				g.Stall(next)
 				lease, err := first.Resume(g.Context(), ticket)
-				g.need(err)
+				g.Must(err)
 				time.Sleep(10 * time.Millisecond)
 
 				var refuses atomic.Bool
@@ -61,18 +62,18 @@ func resumeAfter(t *testing.T, refusal string) {
 func TestClientLeavesAMasterThatRefusesWrites(t *testing.T) {
 	for name, setting := range map[string]int{"with Replicas": 2, "without": 0} {
 		t.Run(name, func(t *testing.T) {
-			layout{replicas: 2, setting: setting}.runWithAnyInfo(t, func(g *groups) {
+			testutil.Layout{Replicas: 2, Setting: setting}.RunWithAnyInfo(t, func(g *testutil.Groups) {
 				g.SetMinReplicas(1)
-				idle, next := g.follower(), g.Servers[1]
-				g.awaitGrants(idle)
-				lease := g.lock(g.follower(), "k")
+				idle, next := g.Follower(), g.Servers[1]
+				g.AwaitGrants(idle)
+				lease := g.Lock(g.Follower(), "k")
 				g.Promote(next)
 				g.Follow(g.Servers[2], next)
-				time.Sleep(groupTTL / 2) // Sentinel names the new master later.
-				g.wantRefusal(idle, "NOREPLICAS")
+				time.Sleep(testutil.GroupTTL / 2) // Sentinel names the new master later.
+				g.WantRefusal(idle, "NOREPLICAS")
 				g.Move(next)
-				g.awaitGrants(idle)
-				g.need(lease.Err())
+				g.AwaitGrants(idle)
+				g.Must(lease.Err())
 			})
 		})
 	}

@@ -1,10 +1,11 @@
-package inspect
+package redlock_test
 
 import (
 	"context"
 	"testing"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -12,26 +13,26 @@ import (
 // whose clock is ahead is a step of the node's clock: tickets and finished jobs end earlier by that
 // offset, and by no more. The restart wait covers a lease.
 func TestLongKeysAfterAFailoverToAnotherClock(t *testing.T) {
-	const keep, ahead, slack = 3 * groupTTL, groupTTL * 4 / 5, 200 * time.Millisecond
-	for name, store := range map[string]func(g *groups){
-		"job": func(g *groups) { g.need(g.follower().Once(g.Context(), "k", keep, nothing)) },
-		"ticket": func(g *groups) {
-			_, err := g.lock(g.follower(), "k").DetachFor(g.Context(), keep)
-			g.need(err)
+	const keep, ahead, slack = 3 * testutil.GroupTTL, testutil.GroupTTL * 4 / 5, 200 * time.Millisecond
+	for name, store := range map[string]func(g *testutil.Groups){
+		"job": func(g *testutil.Groups) { g.Must(g.Follower().Once(g.Context(), "k", keep, emptyJob)) },
+		"ticket": func(g *testutil.Groups) {
+			_, err := g.Lock(g.Follower(), "k").DetachFor(g.Context(), keep)
+			g.Must(err)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			// lasts returns for how long the key stays taken, if the new master's clock has this offset.
 			lasts := func(offset time.Duration) (after time.Duration) {
-				layout{replicas: 2, setting: 2}.run(t, func(g *groups) {
+				testutil.Layout{Replicas: 2, Setting: 2}.Run(t, func(g *testutil.Groups) {
 					g.Servers[1].SetAhead(offset)
 					began := time.Now()
 					store(g)
 					g.Failover(g.Servers[1])
 					ctx, cancel := context.WithTimeout(g.Context(), 2*keep)
 					defer cancel()
-					_, err := g.follower().Lock(ctx, "k")
-					g.need(err)
+					_, err := g.Follower().Lock(ctx, "k")
+					g.Must(err)
 					after = time.Since(began)
 				})
 				return after
@@ -43,11 +44,11 @@ func TestLongKeysAfterAFailoverToAnotherClock(t *testing.T) {
 		})
 	}
 	t.Run("lease", func(t *testing.T) {
-		layout{replicas: 2, setting: 2}.run(t, func(g *groups) {
+		testutil.Layout{Replicas: 2, Setting: 2}.Run(t, func(g *testutil.Groups) {
 			g.Servers[1].SetAhead(ahead)
-			lease := g.lock(g.client(redlock.Config{NoRenew: true}), "k")
+			lease := g.Lock(g.Locker(redlock.Config{NoRenew: true}), "k")
 			g.Failover(g.Servers[1])
-			if g.contend(g.follower(), lease) == nil {
+			if g.Contend(g.Follower(), lease) == nil {
 				g.Error("the new master grants no lock")
 			}
 		})

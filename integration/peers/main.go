@@ -23,16 +23,16 @@ import (
 )
 
 const (
-	defaultRounds = 7
+	defaultRounds = 5
 	defaultTurn   = time.Second
 )
 
 // options are the flags, which describe them.
 type options struct {
-	base, only, clients     string
-	checkout, save, profile string
-	rounds                  int
-	turn                    time.Duration
+	base, only, clients       string
+	checkout, save, profile   string
+	rounds, longRounds, fleet int
+	turn                      time.Duration
 }
 
 func main() {
@@ -41,9 +41,11 @@ func main() {
 	var o options
 	flag.StringVar(&o.base, "base", "", "compare this library with another version of itself: a checkout's directory, or a git revision")
 	flag.StringVar(&o.only, "only", "", "workloads, comma-separated: "+strings.Join(families(), ", ")+
-		", one of a family such as far20, or none; default all, with -base 1, 16, 64 and 256 workers")
+		", one of a family such as far20, occasional, hotkey, semaphore, capacity, stall or stallholders, or none; default all, with -base 1, 16, 64 and 256 workers")
 	flag.StringVar(&o.clients, "clients", "", "clients, comma-separated, such as Fenced,redsync; default all, with -base Fenced,Plain")
 	flag.IntVar(&o.rounds, "rounds", defaultRounds, "how often each client has its turn; long workloads have fewer rounds")
+	flag.IntVar(&o.longRounds, "long-rounds", 0, "runs per client for every workload, including the long ones")
+	flag.IntVar(&o.fleet, "fleet", 0, "use this many `processes` in the fleet workloads")
 	flag.DurationVar(&o.turn, "turn", defaultTurn, "how long a turn is measured; -rounds 2 -turn 300ms shows that everything works")
 	flag.StringVar(&o.checkout, "write", "", "write docs/benchmarks.md and the results into this `checkout`; default: both on stdout")
 	flag.StringVar(&o.save, "save", "", "keep the result of each workload in this `file`; the page also has the file's other results")
@@ -64,7 +66,7 @@ func compare(ctx context.Context, o options) (err error) {
 	if workerTags != "etcd" {
 		missing["etcd"] = "etcd is left out: this program was compiled without -tags etcd."
 	}
-	r := &run{Rounds: o.rounds, Turn: o.turn, profiles: o.profile}
+	r := &run{Rounds: o.rounds, Turn: o.turn, longRounds: o.longRounds, profiles: o.profile}
 	if o.profile != "" {
 		if err := os.MkdirAll(o.profile, 0o777); err != nil {
 			return err
@@ -79,8 +81,10 @@ func compare(ctx context.Context, o options) (err error) {
 		return err
 	}
 	defer os.RemoveAll(r.dir)
-	if err := r.addClients(ctx, o.wantedClients(), o.base); err != nil {
-		return err
+	if o.only != "none" {
+		if err := r.addClients(ctx, o.wantedClients(), o.base); err != nil {
+			return err
+		}
 	}
 	var failures []error
 	for _, w := range o.wantedWorkloads() {
@@ -96,9 +100,12 @@ func compare(ctx context.Context, o options) (err error) {
 			failures = append(failures, r.save(o.save))
 		}
 	}
-	if o.base != "" {
+	switch {
+	case o.base != "":
 		err = r.writeVersions(os.Stdout)
-	} else {
+	case o.checkout == "" && o.only != "" && o.only != "none":
+		err = writeTables(os.Stdout, r.of(o.wantedWorkloads()))
+	default:
 		err = r.writePages(o.checkout)
 	}
 	return errors.Join(append(failures, err)...)
@@ -107,8 +114,10 @@ func compare(ctx context.Context, o options) (err error) {
 // complete checks the options, and sets the defaults of -base.
 func (o *options) complete() error {
 	switch {
-	case (o.checkout != "" || o.save != "") && (o.base != "" || o.clients != ""):
-		return errors.New("-write and -save are for the page: without -base and -clients")
+	case (o.checkout != "" || o.save != "") && (o.base != "" || o.clients != "" || o.fleet != 0):
+		return errors.New("-write and -save produce the published pages: omit -base, -clients and -fleet")
+	case o.fleet < 0 || o.longRounds < 0:
+		return errors.New("-fleet and -long-rounds must not be negative")
 	case o.checkout != "" && o.only != "" && o.save == "":
 		return errors.New("-write is for the whole page: with -only, it takes the rest from -save")
 	case o.only == "none" && o.save == "":
@@ -144,6 +153,9 @@ func (o *options) wantedWorkloads() []workload {
 	for _, w := range workloads {
 		hasClient := slices.ContainsFunc(w.clients, func(name string) bool { return chosen(o.clients, name) })
 		if hasClient && w.chosenBy(o.only) && (o.base != "" || !w.versions) {
+			if w.Size > 0 {
+				w.Size = cmp.Or(o.fleet, w.Size)
+			}
 			wanted = append(wanted, w)
 		}
 	}

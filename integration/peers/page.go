@@ -63,9 +63,27 @@ func (r *run) writeVersions(out io.Writer) error {
 	return nil
 }
 
+// writeTables writes the table of each result.
+func writeTables(out io.Writer, results []result) error {
+	for _, one := range results {
+		if err := templates.ExecuteTemplate(out, "table", one); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// of returns the results of the given workloads.
+func (r *run) of(workloads []workload) (results []result) {
+	for _, w := range workloads {
+		results = append(results, r.On(w.Name))
+	}
+	return results
+}
+
 // versionColumns returns the columns of a table that compares two versions.
 func (r result) versionColumns() []string {
-	if r.Kind != turn.Load {
+	if r.Kind != turn.Load && r.Kind != turn.Fleet {
 		return r.Columns
 	}
 	columns := []string{"÷ before"}
@@ -75,7 +93,7 @@ func (r result) versionColumns() []string {
 			columns = append(columns, column)
 		}
 	}
-	for _, name := range []string{"p50 ms", "p99 ms", "client µs", "nodes µs", "allocations"} {
+	for _, name := range []string{"p50 ms", "p99 ms", "client µs", "nodes µs", "node µs", "commands", "allocations"} {
 		if slices.Contains(columns, name) {
 			columns = append(columns, name+" ÷ before")
 		}

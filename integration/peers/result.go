@@ -38,7 +38,14 @@ var failureCounts = []string{"failed %", "lost", "two owners", "idle: begun"}
 //   - "FIGURE ÷ CLIENT": see [result.Ratio];
 //   - "÷ CLIENT": the same for locks/s.
 func (r result) Of(client, column string) string {
-	values := r.values(client, column)
+	name, worst := strings.CutPrefix(column, "worst ")
+	values := r.values(client, name)
+	if len(values) > 0 && name == "recovery s" {
+		if worst {
+			return recovery(slices.Max(values))
+		}
+		return recovery(median(values))
+	}
 	if len(values) > 0 && slices.Contains(failureCounts, column) {
 		return count(slices.Max(values))
 	}
@@ -85,7 +92,7 @@ func (r result) Turns() string {
 	if r.Rounds == 1 {
 		text = "1 turn"
 	}
-	if r.Kind == turn.Load && r.Rounds > 0 {
+	if (r.Kind == turn.Load || r.Kind == turn.Fleet) && r.Rounds > 0 {
 		text += " of " + r.Length.String()
 	}
 	return text
@@ -131,6 +138,14 @@ func withRange(values []float64) string {
 		return digits(values[0])
 	}
 	return fmt.Sprintf("%s (%s–%s)", digits(median(values)), digits(slices.Min(values)), digits(slices.Max(values)))
+}
+
+// recovery formats a recovery time in seconds.
+func recovery(seconds float64) string {
+	if limit := turn.RecoveryLimit.Seconds(); seconds > limit {
+		return fmt.Sprint("over ", limit)
+	}
+	return fmt.Sprint(seconds)
 }
 
 // count writes a number of failures, or their share. It never rounds to 0.

@@ -24,12 +24,13 @@ const (
 
 // run is everything that was measured.
 type run struct {
-	Rounds   int           // how often each client has its turn
-	Turn     time.Duration // how long that is measured
-	Clients  []client
-	dir      string // of its temporary files
-	profiles string // the directory for CPU profiles; "": none
-	results  []result
+	Rounds     int           // how often each client has its turn
+	Turn       time.Duration // how long that is measured
+	Clients    []client
+	longRounds int    // if positive, replaces the number of rounds of every workload
+	dir        string // of its temporary files
+	profiles   string // the directory for CPU profiles; "": none
+	results    []result
 }
 
 // measure has all clients do a workload, in rounds. The order changes from round to round. A turn
@@ -37,7 +38,7 @@ type run struct {
 func (r *run) measure(ctx context.Context, w workload) (result, error) {
 	began := time.Now()
 	found := result{workload: w, measured: measured{
-		Rounds:  min(r.Rounds, cmp.Or(w.mostRounds, r.Rounds)),
+		Rounds:  cmp.Or(r.longRounds, min(r.Rounds, cmp.Or(w.mostRounds, r.Rounds))),
 		Length:  max(r.Turn, w.leastTurn),
 		Rough:   r.Rounds < defaultRounds || r.Turn < defaultTurn,
 		Day:     began.Format(time.DateOnly),

@@ -27,6 +27,8 @@ const (
 	Load   Kind = iota // its workers lock and unlock in a loop, and it sends a [Result]
 	Crowd              // it holds many locks of readers, as each [Gathering] says
 	Member             // it shares keys with others by Spread, and replies to each [Order] with a [Report]
+	Fleet              // it simulates many processes, and sends a [FleetResult]
+	Stall              // it simulates many processes whose servers stall, and sends a [Recovery]
 )
 
 // Task is what one process does in a turn.
@@ -45,6 +47,8 @@ type Task struct {
 	Warm    time.Duration // load before measuring
 	For     time.Duration
 	Profile string // how the names of files with CPU profiles begin; "": none is written
+
+	FleetSpec // for the kinds Fleet and Stall
 }
 
 // Work is the main function of a turn's process. It exchanges JSON messages, the first of which is
@@ -62,6 +66,10 @@ func Work(ctx context.Context, input io.Reader, output io.Writer) error {
 		return t.workCrowd(ctx, in, out)
 	case t.Kind == Member:
 		return t.workMember(ctx, in, out)
+	case t.Kind == Fleet:
+		return t.workFleet(ctx, in, out)
+	case t.Kind == Stall:
+		return t.workStall(ctx, in, out)
 	case t.Client == RawSockets:
 		return t.workRaw(in, out)
 	}

@@ -1,0 +1,46 @@
+package main
+
+import (
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/integration/peers/turn"
+)
+
+func TestFleet(t *testing.T) {
+	for _, w := range []workload{occasional(), hotKey(), semaphore()} {
+		t.Run(w.Name, func(t *testing.T) {
+			t.Parallel()
+			w.Size, w.Period, w.leastTurn = 12, w.Period/15, time.Second
+			found := mustMeasure(t, newRun(t, "Fenced,redsync"), w)
+			for _, c := range found.Clients {
+				wantPositive(t, found, c.Name, "node µs", "client µs", "p50 ms", "commands", "served", "connections", "CPU limit")
+			}
+		})
+	}
+}
+
+// Holders connect over TLS, lose their leases in a stall that is longer than the TTL, and get new ones.
+func TestStall(t *testing.T) {
+	if testing.Short() {
+		t.Skip("the stall takes seconds")
+	}
+	for _, client := range []string{"Fenced", "redsync"} {
+		t.Run(client, func(t *testing.T) {
+			t.Parallel()
+			w := stallOfHolders()
+			w.Size, w.TTL = 5, 3*time.Second
+			found := mustMeasure(t, newRun(t, client), w)
+			if lost := found.Median(client, "lost"); lost < 5 || found.Median(client, "recovery s") == neverRecovered {
+				t.Errorf("got %v, want 5 lost leases and a recovery", found.Figures)
+			}
+		})
+	}
+}
+
+func TestFailedRecoveryIsShown(t *testing.T) {
+	r := resultOf("stall", map[string][]turn.Figures{"Fenced": {{"recovery s": 2}, {"recovery s": neverRecovered}, {"recovery s": 3}}})
+	if got := r.Of("Fenced", "recovery s") + ", " + r.Of("Fenced", "worst recovery s"); got != "3, over 40" {
+		t.Errorf("got %q for the median and the worst run", got)
+	}
+}

@@ -13,7 +13,7 @@ const (
 	// Send: send Op to Nodes, as part of Round. If Round is 0, the replies do not matter. Fence is for
 	// Grant, Regrant and WriteBack.
 	Send EffectKind = iota + 1
-	// Decided: the lease is held, or never will be. After Finish: its round is decided, see Released.
+	// Decided: the lease is held, or never will be. After Finish: the caller stops waiting.
 	Decided
 	Extended // the extend round Round succeeded
 	// NotExtended: the extend round Round failed, as Failed shows. Round is 0 if it had failed before:

@@ -36,4 +36,8 @@ var (
 	// ForcedErr returns an error that names the operator, if a *redlock.Lease has time to stop because
 	// of redlock unlock --force. Otherwise it returns nil.
 	ForcedErr func(lease any) error
+
+	// CloseWithin closes a *redlock.Locker, and waits for the nodes for at most limit. It is for a
+	// process that has already waited for them in Unlock.
+	CloseWithin func(locker any, limit time.Duration) error
 )

@@ -19,12 +19,14 @@
 --          next_tombstone  the tombstone of next_owner. If it exists, the key is released instead.
 --          left        the TTL for next_owner in ms; if this is missing, the key keeps its TTL
 --          twice       a grant of this owner was sent twice, and one copy may still arrive
---          tombstone   a key to store for tombstone_ms, which refuses regrants and copies of the owner
+--          tombstone   a key to store for tombstone_ms, which refuses regrants and copies of the owner.
+--                      Its value is 'released' if a release has found the owner here.
 --        The options are followed by the time for which another client's grant may be under way, in µs.
 --
 -- Replies nothing if every key had its owner. Otherwise it replies 1 for each key that is released,
--- and 0 for each other key. A key that is reserved for this process is released as well, because the
--- process has acquired the lock without this node, or has given up.
+-- 2 if the tombstone shows that the key was released earlier, and 0 for each other key. A key that is
+-- reserved for this process is released as well, because the process has acquired the lock without
+-- this node, or has given up.
 --
 -- Rules:
 --   Redlock: a key is deleted only if it has the value that this client stored.

@@ -7,7 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/alicebob/miniredis/v2"
+
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -26,11 +27,7 @@ func setEnv(t *testing.T, variables ...string) {
 
 // DialEnv takes nodes and settings from the environment. What Config says counts more.
 func TestDialEnv(t *testing.T) {
-	nodes, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Embedded, Nodes: 3})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer nodes.Close()
+	addrs := []string{miniredis.RunT(t).Addr(), miniredis.RunT(t).Addr(), miniredis.RunT(t).Addr()}
 	dial := func(cfg redlock.Config) *redlock.Locker {
 		cfg.Logger = silent
 		cfg.NodeTimeout = 10 * time.Second
@@ -41,7 +38,7 @@ func TestDialEnv(t *testing.T) {
 		t.Cleanup(func() { _ = l.Close() })
 		return l
 	}
-	setEnv(t, "ADDRS=\ufeff"+strings.Join(nodes.Addrs(), ", ")+"\r\n", "MAX_TTL=8s\r", "DEPLOYMENT=shop")
+	setEnv(t, "ADDRS=\ufeff"+strings.Join(addrs, ", ")+"\r\n", "MAX_TTL=8s\r", "DEPLOYMENT=shop")
 	l := dial(redlock.Config{})
 	if err := l.Init(t.Context()); err != nil {
 		t.Fatal(err)

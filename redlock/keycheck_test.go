@@ -1,0 +1,244 @@
+package redlock_test
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/alicebob/miniredis/v2/server"
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// hook is a go-redis hook made of functions, which may be nil.
+type hook struct {
+	process func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error
+	dialTo  string
+}
+
+func (h hook) DialHook(next redis.DialHook) redis.DialHook {
+	if h.dialTo == "" {
+		return next
+	}
+	return func(ctx context.Context, network, _ string) (net.Conn, error) { return next(ctx, network, h.dialTo) }
+}
+
+func (h hook) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
+	if h.process == nil {
+		return next
+	}
+	return func(ctx context.Context, cmd redis.Cmder) error { return h.process(ctx, cmd, next) }
+}
+
+func (hook) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
+	return next
+}
+
+// rewriting returns a hook that changes the argument at position of one command.
+func rewriting(command string, position int, change func(string) string) hook {
+	return hook{process: func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error {
+		if args := cmd.Args(); cmd.Name() == command {
+			args[position] = change(fmt.Sprint(args[position]))
+		}
+		return next(ctx, cmd)
+	}}
+}
+
+func prefixed(key string) string { return "prod:" + key }
+
+var tracing = hook{process: func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error { return next(ctx, cmd) }}
+
+const otherKeys = "works on different keys"
+
+// A client that uses other keys than the locker is reported once in the log, even by a process that
+// exits after one lock, and by Check. Clients that provably change nothing cost Redis nothing.
+func TestClientWithOtherKeys(t *testing.T) {
+	onConnect := func(args ...any) func(*redis.Client, testutil.Servers) {
+		return func(c *redis.Client, _ testutil.Servers) {
+			c.Options().OnConnect = func(ctx context.Context, c *redis.Conn) error { return c.Do(ctx, args...).Err() }
+		}
+	}
+	with := func(hooks ...redis.Hook) func(*redis.Client, testutil.Servers) {
+		return func(c *redis.Client, _ testutil.Servers) {
+			for _, h := range hooks {
+				c.AddHook(h)
+			}
+		}
+	}
+	for name, test := range map[string]struct {
+		change func(*redis.Client, testutil.Servers)
+		want   string // in the warning; empty: there is none
+		probes bool   // the client may connect
+	}{
+		"plain":             {change: with()},
+		"tracing":           {change: with(tracing)},
+		"changes values":    {change: with(rewriting("set", 2, prefixed))},
+		"panics":            {change: with(hook{process: func(context.Context, redis.Cmder, redis.ProcessHook) error { panic("no tenant") }})},
+		"names connections": {change: onConnect("client", "setname", "shop"), probes: true},
+		"prefix for SET":    {change: with(tracing, rewriting("set", 1, prefixed)), want: "prod:"},
+		"prefix for EVAL":   {change: with(rewriting("evalsha", 3, prefixed), tracing), want: "prod:"},
+		"suffix":            {change: with(rewriting("set", 1, func(key string) string { return key + "@prod" })), want: "@prod"},
+		"only some keys": {want: "prod:orders/", change: with(rewriting("set", 1, func(key string) string {
+			return strings.Replace(key, "orders/", "prod:orders/", 1)
+		}))},
+		"new command": {want: "prod:", change: with(hook{process: func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error {
+			args := slices.Clone(cmd.Args())
+			args[1] = []byte(prefixed(fmt.Sprint(args[1])))
+			return next(ctx, redis.NewCmd(ctx, args...))
+		}})},
+		"another database": {change: onConnect("select", 3), want: "OnConnect", probes: true},
+		"another address":  {change: with(hook{dialTo: "b:6379"}), want: "cannot see", probes: true},
+		"another client": {want: "cannot see", change: func(c *redis.Client, servers testutil.Servers) {
+			other := redis.NewClient(servers.Options("b")[0])
+			c.AddHook(hook{process: func(ctx context.Context, cmd redis.Cmder, _ redis.ProcessHook) error { return other.Process(ctx, cmd) }})
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				servers := testutil.Start(t, "ab")
+				client := testutil.Client(t, servers.Options("a")[0])
+				open := func(log *logBook) *redlock.Locker {
+					return must(redlock.NewUniversal(client, redlock.Config{Logger: log.logger()}))
+				}
+				var shortLog, longLog logBook
+				short, long := open(&shortLog), open(&longLog)
+				defer long.Close()
+				test.change(client, servers) // Hooks are often added after the locker is made.
+				testutil.Must(t, short.Init(t.Context()))
+				mustUnlock(t, mustLock(t, short, "orders/42"))
+				testutil.Must(t, short.Close())
+
+				for range 2 {
+					mustUnlock(t, mustLock(t, long, "orders/42"))
+					time.Sleep(time.Minute)
+					warning := must(long.Check(t.Context())).Nodes[0].Warning
+					if !strings.Contains(warning, test.want) || (warning == "") != (test.want == "") {
+						t.Errorf("Check warns %q, want %q", warning, test.want)
+					}
+				}
+				for _, log := range []string{shortLog.String(), longLog.String()} {
+					if strings.Count(log, otherKeys) != min(1, len(test.want)) || !strings.Contains(log, test.want) {
+						t.Errorf("got the log %q, want %q once", log, test.want)
+					}
+				}
+				if connected := client.PoolStats().TotalConns > 0; connected != test.probes {
+					t.Errorf("the client has connected: %v, want %v", connected, test.probes)
+				}
+			})
+		})
+	}
+}
+
+// Check reports a hook before any lock, and one that was added after the first lock.
+func TestCheckNoticesLateHooks(t *testing.T) {
+	for _, locksFirst := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			client := testutil.Client(t, testutil.Start(t, "a").Options("a")[0])
+			l := must(redlock.NewUniversal(client, redlock.Config{Logger: silent}))
+			defer l.Close()
+			testutil.Must(t, l.Init(t.Context()))
+			if locksFirst {
+				mustUnlock(t, mustLock(t, l, "k"))
+				must(l.Check(t.Context()))
+			}
+			client.AddHook(rewriting("set", 1, prefixed))
+			if got := must(l.Check(t.Context())).Nodes[0].Warning; !strings.Contains(got, "prod:") {
+				t.Errorf("got the warning %q", got)
+			}
+		})
+	}
+}
+
+// If Redis is down at the first lock, a later call repeats the probe.
+func TestKeysAreComparedAfterAnOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		servers := testutil.Start(t, "a")
+		o := servers.Options("a")[0]
+		o.OnConnect = func(ctx context.Context, c *redis.Conn) error { return c.Select(ctx, 3).Err() }
+		o.MaxRetries, o.DialerRetries = -1, 1
+		var log logBook
+		l := testutil.Locker(t, redlock.Config{Logger: log.logger()}, o)
+		testutil.Must(t, l.Init(t.Context()))
+		servers['a'].SetFault(memory.Cut)
+		if _, err := l.TryLock(t.Context(), "k"); err == nil || strings.Contains(log.String(), otherKeys) {
+			t.Errorf("during the outage: got %v and the log %q", err, log.String())
+		}
+		servers['a'].SetFault(memory.Healthy)
+		time.Sleep(time.Minute)
+		mustLock(t, l, "k")
+		if !strings.Contains(log.String(), otherKeys) {
+			t.Errorf("got the log %q", log.String())
+		}
+	})
+}
+
+// NewUniversal locks through each kind of client that NewUniversalClient returns, and notices their hooks.
+func TestNewUniversal(t *testing.T) {
+	for name, test := range map[string]struct {
+		options redis.UniversalOptions
+		nodes   int
+	}{
+		"single":   {redis.UniversalOptions{Addrs: []string{"a:1"}}, 1},
+		"failover": {redis.UniversalOptions{Addrs: []string{"s:1"}, MasterName: "main"}, 1},
+		"cluster":  {redis.UniversalOptions{Addrs: []string{"shard:1"}, IsClusterMode: true}, 3},
+	} {
+		withSentinels(t, func(w *watched) {
+			shard := w.add("shard:1")
+			shard.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+				if cmd != "CLUSTER" {
+					return shard.Answer(c, cmd, args...)
+				}
+				c.WriteRaw("*1\r\n*3\r\n:0\r\n:16383\r\n*2\r\n$5\r\nshard\r\n:1\r\n")
+				return true
+			})
+			test.options.Dialer, test.options.MaintNotificationsConfig = w.dial, quiet
+			client := redis.NewUniversalClient(&test.options)
+			defer client.Close()
+			client.AddHook(tracing)
+			l := must(redlock.NewUniversal(client, patient))
+			defer l.Close()
+			testutil.Must(t, l.Init(t.Context()))
+			mustUnlock(t, mustLock(t, l, "k"))
+			health := must(l.Check(t.Context()))
+			if len(health.Nodes) != test.nodes || strings.Contains(health.Nodes[0].Warning, "hook") {
+				t.Errorf("%s: got %+v", name, health)
+			}
+			client.AddHook(rewriting("set", 1, prefixed))
+			for _, n := range must(l.Check(t.Context())).Nodes {
+				if !strings.Contains(n.Warning, "prod:") {
+					t.Errorf("%s with a prefix: got %+v", name, n)
+				}
+			}
+		})
+	}
+}
+
+// For any other client, the error says what to use.
+func TestNewUniversalErrors(t *testing.T) {
+	type wrapper struct{ redis.UniversalClient }
+	routing := redis.NewUniversalClient(&redis.UniversalOptions{MasterName: "main", RouteRandomly: true})
+	defer routing.Close()
+	for _, test := range []struct {
+		client redis.UniversalClient
+		want   string
+	}{
+		{nil, "is nil"},
+		{(*redis.Client)(nil), "is nil"},
+		{(*redis.ClusterClient)(nil), "is nil"},
+		{new(redis.Ring), "addresses of all shards to Dial"},
+		{wrapper{}, "pass the *redis.Client or *redis.ClusterClient that it wraps"},
+		{routing, "use a client from NewFailoverClient"},
+	} {
+		if _, err := redlock.NewUniversal(test.client, redlock.Config{}); err == nil || !strings.Contains(err.Error(), test.want) {
+			t.Errorf("%T: got %v, want %q", test.client, err, test.want)
+		}
+	}
+}

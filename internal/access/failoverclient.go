@@ -37,8 +37,9 @@ type failoverClient struct {
 	// the silent one included, and other dials run out of time meanwhile.
 	choiceTime time.Duration
 
-	mu     sync.Mutex
-	leftAt time.Time // guarded by mu; when a Sentinel was last left
+	mu       sync.Mutex
+	leftAt   time.Time // guarded by mu; when a Sentinel was last left
+	warnedAt time.Time // guarded by mu; when silentSentinel was last logged
 }
 
 func (f *failoverClient) dial(ctx context.Context, network, addr string) (net.Conn, error) {
@@ -46,31 +47,40 @@ func (f *failoverClient) dial(ctx context.Context, network, addr string) (net.Co
 	if err == nil {
 		return opened, nil
 	}
+	// With ContextTimeoutEnabled, a read can time out just before ctx does. go-redis then leaves the
+	// silent Sentinel by itself, and has no time left to ask the others.
+	deadline, hasDeadline := ctx.Deadline()
+	timedOut := hasDeadline && !time.Now().Before(deadline)
 	if why := sentinelsError(ctx, err); why != nil {
+		if timedOut && why.Advice == "" && f.isDue(&f.warnedAt) {
+			f.logger.Warn(silentSentinel)
+		}
 		return nil, why
 	}
 	if failed, ok := errors.AsType[*net.OpError](err); ok && failed.Op == "dial" && failed.Addr != nil {
 		return nil, &NoMasterError{Master: failed.Addr.String(), Err: err}
 	}
-	if !errors.Is(ctx.Err(), context.DeadlineExceeded) {
+	if !timedOut {
 		return nil, err
 	}
-	if f.mayLeave() {
+	if f.isDue(&f.warnedAt) {
 		f.logger.Warn(silentSentinel)
+	}
+	// Soon after a Sentinel was left, the dial may only have waited for go-redis to choose a good one.
+	if f.isDue(&f.leftAt) {
 		f.leaveSentinel(network, addr)
 	}
-	return nil, &NoMasterError{Asked: "Sentinel", Err: ctx.Err()}
+	return nil, &NoMasterError{Asked: "Sentinel", Err: context.DeadlineExceeded}
 }
 
-// mayLeave reports whether the Sentinel may be left now. Within choiceTime of the last time it may
-// not: the dial may have waited for the choice, and the chosen Sentinel is then a good one.
-func (f *failoverClient) mayLeave() bool {
+// isDue reports whether choiceTime has passed since last, and if so sets last to the current time.
+func (f *failoverClient) isDue(last *time.Time) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if time.Since(f.leftAt) < f.choiceTime {
+	if time.Since(*last) < f.choiceTime {
 		return false
 	}
-	f.leftAt = time.Now()
+	*last = time.Now()
 	return true
 }
 
@@ -118,7 +128,9 @@ func sentinelsError(ctx context.Context, err error) (failed *NoMasterError) {
 		for _, reason := range reasons {
 			why, advised := errors.AsType[*NoMasterError](failoverRefusals.explain(reason))
 			if !advised {
-				why = &NoMasterError{Err: reason}
+				// A server that closes before the handshake does so while the client waits to read.
+				network, _ := errors.AsType[*net.OpError](reason)
+				why = &NoMasterError{Err: reason, Connected: network != nil && network.Op == "write"}
 			}
 			failed = worse(failed, why)
 		}

@@ -25,6 +25,8 @@ const (
 	forgotKey     = Prefix + "forgot"
 	replicasKey   = Prefix + "replicas"
 	psyncsKey     = Prefix + "psyncs"
+	// IgnoresReplicasKey exists if an operator has chosen Replicas 0.
+	IgnoresReplicasKey = Prefix + "ignores-replicas"
 	// ChangeKey is the key that an operator locks. Its fences are the numbers of lists of nodes.
 	ChangeKey = Prefix + "change/"
 	// NoKey never exists between two commands. It is for commands that must have no effect.
@@ -56,7 +58,7 @@ const (
 var names = luaLocals([][2]string{
 	{"own_prefix", Prefix}, {"meta_key", MetaKey}, {"fences_key", fencesKey}, {"waiting_key", waitingKey},
 	{"unsaved_key", unsavedKey}, {"forgot_key", forgotKey}, {"replicas_key", replicasKey},
-	{"psyncs_key", psyncsKey}, {"no_key", NoKey},
+	{"psyncs_key", psyncsKey}, {"ignores_replicas_key", IgnoresReplicasKey}, {"no_key", NoKey},
 	{"slot_prefix", SlotPrefix}, {"slot_pattern", "^(" + SlotPrefix + ".*/)%d+$"}, {"limit_prefix", limitPrefix},
 	{"full_prefix", fullPrefix}, {"readers_prefix", ReadersPrefix}, {"queue_prefix", queuePrefix},
 	{"reserve_prefix", reservePrefix}, {"name_prefix", namePrefix},

@@ -1,0 +1,45 @@
+package otelredlock_test
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"time"
+
+	"github.com/alicebob/miniredis/v2"
+	sdktrace "go.opentelemetry.io/otel/sdk/trace"
+	"go.opentelemetry.io/otel/sdk/trace/tracetest"
+
+	"github.com/quorumlock/quorumlock/redlock"
+	"github.com/quorumlock/quorumlock/redlock/otelredlock"
+)
+
+// Record a span for every call that locks. Without options, Observer uses the global providers.
+func ExampleObserver() {
+	server, err := miniredis.Run()
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer server.Close()
+	spans := tracetest.NewSpanRecorder()
+	provider := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans))
+
+	locker, err := redlock.Dial([]string{server.Addr()}, redlock.Config{
+		Observer:    otelredlock.Observer(otelredlock.WithTracerProvider(provider)),
+		NodeTimeout: time.Minute, // for a busy machine
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer locker.Close()
+	ctx := context.Background()
+	if err := locker.Init(ctx); err != nil { // only because this server is a throwaway
+		log.Fatal(err)
+	}
+
+	if _, err := locker.TryLock(ctx, "orders/42"); err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println("spans:", len(spans.Ended()))
+	// Output: spans: 1
+}

@@ -54,6 +54,15 @@ func (p *peer) InfoArgs() (node.Settings, node.Update) {
 
 func (p *peer) ReceiveInfo(info node.Info, sent clock.Instant) { p.group.setInfo(p, parse(info), sent) }
 
+func (p *peer) InfoUnchanged(sent clock.Instant) {
+	g := p.group
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if o := &g.observed[p.index]; g.hasPeer(p) && sent.Mono() > o.askedAt.Mono() {
+		o.askedAt, g.answeredAt = sent, sent
+	}
+}
+
 func (p *peer) RecordFailure() { p.group.recordFailure(p.index) }
 
 // VerifyServer checks two things that the info alone does not show: whether the durable mark of a

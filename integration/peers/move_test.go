@@ -27,7 +27,7 @@ import (
 )
 
 // movePage is the page of the manual whose steps the tests of this file take.
-const movePage = "../../docs/integrations.md"
+const movePage = "../../docs/migrating.md"
 
 var moveMaxTTL = flag.Duration("move-max-ttl", 10*time.Second, "MaxTTL of the nodes in TestMoveFromRedsync; the library's default is 30s")
 
@@ -112,7 +112,7 @@ func readFile(t *testing.T, name string) string {
 
 // blocksOfMove returns the code in one language from the manual's steps.
 func blocksOfMove(t *testing.T, language string) (blocks []string) {
-	_, steps, _ := strings.Cut(readFile(t, movePage), "\n## Moving from redsync\n")
+	_, steps, _ := strings.Cut(readFile(t, movePage), "\n## Roll it out\n")
 	steps, _, _ = strings.Cut(steps, "\n## ")
 	for _, match := range regexp.MustCompile("(?s)\n```"+language+"\n(.*?)```").FindAllStringSubmatch(steps, -1) {
 		blocks = append(blocks, match[1])

@@ -52,6 +52,7 @@ func TestReleasedCommand(t *testing.T) {
 	fields("redlock lock", ticket{}) // extend and unlock print it, too
 	fields("redlock list", inspect.Status{})
 	fields("redlock unlock --force", several{})
+	fields("redlock failover", failedOver{})
 	fields("redlock bench", bench.Result{})
 	fields("redlock demo", chaos.Event{}) // chaos prints the same, without attempts
 	fields("redlock demo", chaos.Report{})

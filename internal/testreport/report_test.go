@@ -1,0 +1,74 @@
+package main
+
+import (
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+)
+
+const sampleVariable = "QUORUMLOCK_TEST_SAMPLE"
+
+// TestMain lets this test binary stand in for the tests that a report is about.
+func TestMain(m *testing.M) {
+	if os.Getenv(sampleVariable) == "" {
+		os.Exit(m.Run())
+	}
+	samples := []testing.InternalTest{
+		{Name: "TestQuiet", F: func(t *testing.T) { t.Log("nobody reads this") }},
+		{Name: "TestFlaky", F: func(t *testing.T) {
+			t.Run("case", func(t *testing.T) {
+				t.Log("too slow: trying again")
+				t.Log("still too slow: trying again")
+			})
+		}},
+		{Name: "TestNeedsDocker", F: func(t *testing.T) { t.Skip("no Docker engine") }},
+		{Name: "TestLong", F: func(t *testing.T) {
+			if testing.Short() {
+				t.Skip("takes long")
+			}
+		}},
+		{Name: "TestWrong", F: func(t *testing.T) { t.Error("got 1, want 2") }},
+	}
+	testing.Main(func(_, _ string) (bool, error) { return true, nil }, samples, nil, nil)
+}
+
+func TestReport(t *testing.T) {
+	var out strings.Builder
+	r := newReport(&out)
+	r.Write([]byte("make says "))
+	r.Write([]byte("hello\n"))
+	for _, short := range []string{"-test.short=true", "-test.short=false"} {
+		cmd := exec.Command("go", "tool", "test2json", "-p", modulePrefix+"sample", os.Args[0], "-test.v=test2json", short)
+		cmd.Env, cmd.Stdout = append(os.Environ(), sampleVariable+"=1"), r
+		if err := cmd.Run(); err == nil {
+			t.Fatal("the sample tests passed")
+		}
+	}
+	// This is all that go test reports about a test that crashes the process.
+	r.Write([]byte(`{"Action":"output","Package":"sample","Test":"TestCrashes","Output":"last words\n"}
+{"Action":"fail","Package":"sample"}
+make says goodbye
+`))
+	r.summarize()
+
+	got := out.String()
+	rest := got
+	for _, want := range []string{
+		"make says hello\n", "got 1, want 2\n", "--- FAIL: TestWrong", "--- UNFINISHED: sample TestCrashes\n", "last words\n",
+		"make says goodbye\n",
+		"Failed tests: 1\n  sample TestWrong\n",
+		"Retried tests: 1\n  sample TestFlaky/case\n", ": too slow\n", ": still too slow\n",
+		"Skipped tests: 1\n  sample TestNeedsDocker\n", ": no Docker engine\n",
+	} {
+		var found bool
+		if _, rest, found = strings.Cut(rest, want); !found {
+			t.Fatalf("%q is missing or out of order in:\n%s", want, got)
+		}
+	}
+	for _, unwanted := range []string{"nobody reads this", "TestLong", `"Action"`} {
+		if strings.Contains(got, unwanted) {
+			t.Errorf("%q is in:\n%s", unwanted, got)
+		}
+	}
+}

@@ -19,34 +19,35 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// benchWorker is the hidden verb of processes that lock.
+// benchWorker is the hidden subcommand that the client processes run.
 const benchWorker = "bench-process"
 
 // benchFlags are the flags of redlock bench. Most of them are fields of cfg.
 type benchFlags struct {
-	cfg     bench.Config
-	reach   connectionFlags
-	callers []int
-	faults  []string
-	asJSON  bool
-	path    string // of the page
+	cfg       bench.Config
+	reach     connectionFlags
+	nodes     benchNodesFlag
+	scenarios []string
+	callers   []int
+	faults    []string
+	asJSON    bool
+	path      string // of the page
 }
 
 func newBench() *cobra.Command {
 	f := &benchFlags{cfg: bench.Config{
 		Load:   bench.Load{Duration: 10 * time.Second, TTL: redlock.DefaultTTL, MaxTTL: redlock.DefaultMaxTTL},
-		Nodes:  testbed.Spec{Nodes: 5},
 		Worker: workerCommand(benchWorker),
 	}}
 	cmd := &cobra.Command{
 		Use:   "bench",
-		Short: "Measure what a lock costs",
+		Short: "Measure lock latency and throughput",
 		Args:  noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := f.complete(cmd); err != nil {
 				return err
 			}
-			return failure(runBench(cmd, f.cfg, f.callers, f.asJSON, f.path))
+			return failure(f.run(cmd))
 		},
 	}
 	f.add(cmd.Flags())
@@ -55,24 +56,26 @@ func newBench() *cobra.Command {
 
 func (f *benchFlags) add(flags *pflag.FlagSet) {
 	cfg := &f.cfg
-	flags.Var((*nodesFlag)(&cfg.Nodes), "nodes", layoutsUsage)
-	flags.IntVar(&cfg.Workers, "workers", 64, "`NUMBER` of workers in each process")
-	flags.IntSliceVar(&f.callers, "callers", nil, "measure with each of these `NUMBERS` of workers, and what they cost others")
-	flags.IntVar(&cfg.Processes, "processes", 1, "`NUMBER` of processes")
-	flags.StringVar((*string)(&cfg.Keys), "keys", "distinct", "`KEYS` that they lock: distinct, one, N, sets:N, slots:N or readers:N")
-	flags.Float64Var(&cfg.Rate, "rate", 0, "`LOCKS` per second that are wanted; by default as many as possible")
-	flags.Var(&boundedFlag{&cfg.Hold, 0, time.Hour}, "hold", "how long a lock is held")
-	flags.Var(&boundedFlag{&cfg.Duration, 100 * time.Millisecond, 24 * time.Hour}, "duration", "how long to measure")
+	flags.Var(&f.nodes, "nodes", "start N nodes of a KIND (see below); a list such as 1,3,5 compares sizes (default 5 of the best available kind)")
+	flags.DurationSliceVar(&cfg.RTT, "rtt", nil, "simulated round-trip `TIMES`: one for all nodes, or one per node")
+	flags.StringSliceVar(&f.scenarios, "scenarios", nil, "compare the scenarios in this `LIST`: healthy, slow, dead")
+	flags.IntVar(&cfg.Workers, "workers", 64, "`NUMBER` of goroutines that lock in each process")
+	flags.IntSliceVar(&f.callers, "callers", nil, "compare these `NUMBERS` of workers")
+	flags.IntVar(&cfg.Processes, "processes", 1, "`NUMBER` of client processes")
+	flags.StringVar((*string)(&cfg.Keys), "keys", "distinct", "which `KEYS` to lock (see below)")
+	flags.Float64Var(&cfg.Rate, "rate", 0, "target rate in `LOCKS` per second (default unlimited)")
+	flags.Var(&boundedFlag{&cfg.Hold, 0, time.Hour}, "hold", "how long to hold each lock")
+	flags.Var(&boundedFlag{&cfg.Duration, 100 * time.Millisecond, 24 * time.Hour}, "duration", "how long to measure each setup")
 	flags.Var(&boundedFlag{&cfg.TTL, 10 * time.Millisecond, time.Hour}, "ttl", "TTL of the locks")
 	flags.BoolVar(&cfg.Plain, "plain", false, plainUsage)
-	flags.StringArrayVar(&f.faults, "fault", nil, "break nodes meanwhile, by a `FAULT` such as kill:2@5s+3s; repeatable")
-	flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed `NUMBER`, which chooses the nodes that faults hit")
-	flags.BoolVar(&f.asJSON, "json", false, "print the result as a JSON object")
-	flags.StringVar(&f.path, "page", "", "write an HTML page with charts to this `FILE`")
+	flags.StringArrayVar(&f.faults, "fault", nil, "inject a `FAULT` such as kill:2@5s+3s; can be repeated")
+	flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed `NUMBER` for choosing the nodes that faults hit")
+	flags.BoolVar(&f.asJSON, "json", false, "print the result as JSON")
+	flags.StringVar(&f.path, "page", "", "write an HTML report with charts to `FILE`")
 	f.reach.add(flags, useThese)
 	group(flags, "Your Redis nodes", func(flags *pflag.FlagSet) {
-		flags.Var(&boundedFlag{&cfg.MaxTTL, 10 * time.Millisecond, time.Hour}, "max-ttl", "Config.MaxTTL of all clients of these nodes [$REDLOCK_MAX_TTL]")
-		flags.StringVar(&cfg.Deployment, "deployment", "", "Config.Deployment of all clients, a `NAME` [$REDLOCK_DEPLOYMENT]")
+		flags.Var(&boundedFlag{&cfg.MaxTTL, 10 * time.Millisecond, time.Hour}, "max-ttl", "the Config.MaxTTL that the nodes' clients use [$REDLOCK_MAX_TTL]")
+		flags.StringVar(&cfg.Deployment, "deployment", "", "the Config.Deployment `NAME` that the nodes' clients use [$REDLOCK_DEPLOYMENT]")
 	})
 }
 
@@ -85,7 +88,7 @@ func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
 		return fmt.Errorf("--keys %q: %w", cfg.Keys, err)
 	}
 	if kind == "readers" && cfg.Plain {
-		return fmt.Errorf("--keys %s: --plain has no readers", cfg.Keys)
+		return fmt.Errorf("--keys %s: read locks are not available with --plain", cfg.Keys)
 	}
 	if cfg.Faults, err = nodeFaults(f.faults); err != nil {
 		return err
@@ -95,8 +98,14 @@ func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
 			return err
 		}
 	}
-	if cfg.Workers < 1 || cfg.Processes < 1 || !(cfg.Rate >= 0 && cfg.Rate <= 1e9) {
-		return errors.New("--workers and --processes are at least 1, and --rate is a number from 0 to 1e9")
+	if cfg.Workers < 1 || cfg.Processes < 1 {
+		return errors.New("--workers and --processes must be at least 1")
+	}
+	if !(cfg.Rate >= 0 && cfg.Rate <= 1e9) {
+		return errors.New("--rate must be a number from 0 to 1e9")
+	}
+	if err := f.completeSetups(given); err != nil {
+		return err
 	}
 	if cfg.Existing, err = f.reach.given(cmd, &cfg.Nodes, "max-ttl", "deployment"); err != nil {
 		return err
@@ -104,7 +113,7 @@ func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
 	if len(cfg.Existing) == 0 {
 		cfg.MaxTTL = cfg.TTL // restarted nodes wait that long
 	} else if given("ttl") && cfg.TTL > cfg.MaxTTL {
-		return errors.New("--ttl is longer than --max-ttl")
+		return errors.New("--ttl must not be longer than --max-ttl")
 	}
 	cfg.TTL = min(cfg.TTL, cfg.MaxTTL)
 	return nil
@@ -123,11 +132,11 @@ func (f *benchFlags) completeCurve(given func(flag string) bool) error {
 	slices.Sort(f.callers)
 	switch {
 	case given("workers"):
-		return errors.New("--callers and --workers say the same: use one of them")
+		return errors.New("--callers and --workers both set the number of workers: use one of them")
 	case slices.Min(f.callers) < 1 || slices.Max(f.callers) > 100_000:
 		return errors.New("--callers: want numbers from 1 to 100000, such as 10,1000,100000")
 	case cfg.Duration < cfg.TTL:
-		return fmt.Errorf("--duration %v is too short to lose a lease with --ttl %v", cfg.Duration, cfg.TTL)
+		return fmt.Errorf("--duration %v must be at least --ttl %v, or lost leases would go unnoticed", cfg.Duration, cfg.TTL)
 	}
 	return nil
 }
@@ -141,23 +150,27 @@ func nodeFaults(texts []string) ([]testbed.Fault, error) {
 			return nil, err
 		}
 		if fault.Kind == testbed.Nodes || slices.Contains([]string{"client", "holder", "operator"}, fault.Target) {
-			return nil, fmt.Errorf("fault %s: bench breaks nodes only", fault)
+			return nil, fmt.Errorf("fault %s: bench can only inject faults into nodes", fault)
 		}
 		faults = append(faults, fault)
 	}
 	return faults, nil
 }
 
-// runBench measures once, or with each number of callers.
-func runBench(cmd *cobra.Command, cfg bench.Config, callers []int, asJSON bool, path string) (err error) {
+// run measures one setup or compares several, and prints the result.
+func (f *benchFlags) run(cmd *cobra.Command) (err error) {
+	cfg := f.cfg
 	cfg.Notify = benchProgress(cmd.ErrOrStderr(), cfg.Duration)
 	var result interface {
 		Page() *report.Page
 		Problem() error
 	}
-	if len(callers) > 0 {
-		result, err = bench.RunCurve(cmd.Context(), cfg, callers)
-	} else {
+	switch {
+	case len(f.callers) > 0:
+		result, err = bench.RunCurve(cmd.Context(), cfg, f.callers)
+	case f.compares():
+		result, err = bench.Compare(cmd.Context(), cfg, f.nodes.sizes, f.wantedScenarios())
+	default:
 		result, err = bench.Run(cmd.Context(), cfg)
 	}
 	cfg.Notify(bench.Event{})
@@ -168,14 +181,14 @@ func runBench(cmd *cobra.Command, cfg bench.Config, callers []int, asJSON bool, 
 	if err := result.Problem(); err != nil {
 		page.Warnings = strings.Split(err.Error(), "\n")
 	}
-	if asJSON {
+	if f.asJSON {
 		err = json.NewEncoder(cmd.OutOrStdout()).Encode(result)
 	} else {
 		_, err = io.WriteString(cmd.OutOrStdout(), bench.Text(page))
 	}
-	if path != "" {
+	if f.path != "" {
 		var html strings.Builder
-		err = errors.Join(err, page.Write(&html), os.WriteFile(path, []byte(html.String()), 0o666))
+		err = errors.Join(err, page.Write(&html), os.WriteFile(f.path, []byte(html.String()), 0o666))
 	}
 	return errors.Join(err, result.Problem())
 }

@@ -5,6 +5,7 @@ import (
 	"log"
 
 	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/internal/lab/delay"
 )
 
 // playLoad is a turn in which workers lock and unlock in a loop.
@@ -53,18 +54,22 @@ func sum(results []turn.Result) turn.Result {
 
 // playFar is playLoad with the servers at a distance. It measures the round trip afterwards.
 func playFar(ctx context.Context, w workload, t *team) (turn.Figures, error) {
-	far, err := newDistance(ctx, t.task.Addrs, w.roundTrip)
-	if err != nil {
-		return nil, err
+	var proxy *delay.Proxy
+	t.task.Addrs = nil
+	for _, addr := range t.on.Addrs() {
+		var err error
+		if proxy, err = delay.Start(addr, w.roundTrip); err != nil {
+			return nil, err
+		}
+		defer proxy.Close()
+		t.task.Addrs = append(t.task.Addrs, proxy.Addr())
 	}
-	defer far.close()
-	t.task.Addrs = far.addrs
 	f, err := playLoad(ctx, w, t)
 	if err != nil {
 		return nil, err
 	}
 	t.kill()
-	roundTrip, err := far.roundTrip()
+	roundTrip, err := proxy.RoundTrip()
 	if err != nil {
 		return nil, err
 	}

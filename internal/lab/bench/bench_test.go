@@ -147,7 +147,7 @@ func TestRun(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, want := strings.Join(said, "; "), "slow:#1:1ms@100ms+100ms on node 1"; got != want+"; over: "+want || len(r.Faults) != 1 {
+	if got, want := strings.Join(said, "; "), "slow:#1:1ms@100ms+100ms on node 1"; got != "fault started: "+want+"; fault ended: "+want || len(r.Faults) != 1 {
 		t.Errorf("got events %q and faults %v", got, r.Faults)
 	}
 	if len(r.PerWorker) != 8 || len(r.Series) != 4 || r.Memory == 0 || r.CPU == 0 || len(r.Nodes) != 3 || r.Nodes[2].Granted == 0 {

@@ -8,8 +8,8 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
-// Curve shows what more callers do to throughput, latency and others. Each step is a run of its
-// own, on new nodes if they are started for it.
+// Curve shows how the number of callers affects throughput, latency and other clients. Each step is
+// a separate run, on new nodes unless it uses existing ones.
 type Curve struct {
 	Steps       []*Result `json:"steps"` // Load.Workers is the number of callers in each process
 	Interrupted bool      `json:"interrupted"`
@@ -17,13 +17,13 @@ type Curve struct {
 	failed error // of the step after the last one
 }
 
-// RunCurve measures with each number of callers in turn. It returns the steps until then also when
-// one fails or ctx ends early.
+// RunCurve measures with each number of callers in turn. If a step fails or ctx is canceled, it
+// returns the steps so far, or an error if there are none.
 func RunCurve(ctx context.Context, cfg Config, callers []int) (*Curve, error) {
 	c := &Curve{}
 	for _, workers := range callers {
 		cfg.Workers = workers
-		cfg.Notify(Event{Text: report.Grouped(cfg.Workers) + " callers"})
+		cfg.Notify(Event{Text: plural(workers, "caller")})
 		result, err := Run(ctx, cfg)
 		if result != nil {
 			c.Steps = append(c.Steps, result)
@@ -45,7 +45,7 @@ func (c *Curve) Problem() error {
 	var all []error
 	for _, r := range c.Steps {
 		if err := r.Problem(); err != nil {
-			all = append(all, fmt.Errorf("%s callers: %w", report.Grouped(r.Load.Workers), err))
+			all = append(all, fmt.Errorf("%s: %w", plural(r.Load.Workers, "caller"), err))
 		}
 	}
 	if c.failed != nil && !c.Interrupted {
@@ -59,7 +59,7 @@ func (c *Curve) Page() *report.Page {
 	throughput := c.chart(countAxis, []string{"locks per second"}, func(r *Result) []float64 {
 		return []float64{r.PerSecond}
 	})
-	latency := c.chart(latencyAxis, []string{"p50", "p99", "beside, p50"}, func(r *Result) []float64 {
+	latency := c.chart(latencyAxis, []string{"p50", "p99", "idle process, p50"}, func(r *Result) []float64 {
 		return []float64{r.Lock.at(50), r.Lock.at(99), r.Others.Lock.at(50)}
 	})
 	lost := c.chart(countAxis, []string{"lost leases"}, func(r *Result) []float64 {
@@ -67,13 +67,13 @@ func (c *Curve) Page() *report.Page {
 	})
 	most := c.Steps[len(c.Steps)-1].Load.Workers
 	return &report.Page{
-		Title: "What more callers do",
-		Lead:  c.Steps[0].lead("up to " + report.Grouped(most) + " callers"),
+		Title: "How locking scales with callers",
+		Lead:  c.Steps[0].setup(c.Steps[0].describeNodes(), "up to "+plural(most, "caller")),
 		Blocks: []report.Block{
 			{Heading: "Throughput", Chart: throughput},
 			{Heading: "Latency", Chart: latency},
 			{Heading: "Lost leases", Chart: lost},
-			{Heading: "All figures", Table: c.table()},
+			{Heading: "Results", Table: c.table()},
 		},
 		Footer: c.notes(),
 	}
@@ -92,7 +92,7 @@ func (c *Curve) chart(y report.Axis, names []string, values func(*Result) []floa
 
 func (c *Curve) table() *report.Table {
 	table := &report.Table{
-		Head: []string{"callers", "locks/s", "p50", "p99", "max", "lost leases", "beside p50", "p99"},
+		Head: []string{"callers", "locks/s", "p50", "p99", "max", "leases lost", "idle p50", "idle p99"},
 	}
 	for _, r := range c.Steps {
 		table.Rows = append(table.Rows, []string{
@@ -112,17 +112,17 @@ func (c *Curve) table() *report.Table {
 // notes explain the table, and tell of errors and faults.
 func (c *Curve) notes() []string {
 	notes := []string{
-		"p50, p99, max: how long callers waited for a lock.",
-		"Lost leases: of those that the same process held from before.",
-		"Beside: how long another process needed to lock a free key.",
+		"p50, p99, max: how long the callers waited for a lock.",
+		"Leases lost: out of the leases their process acquired before the load began.",
+		"Idle: how long a separate, idle process took to lock a free key.",
 	}
 	for _, r := range c.Steps {
 		for _, text := range r.incidents() {
-			notes = append(notes, report.Grouped(r.Load.Workers)+" callers, "+text)
+			notes = append(notes, plural(r.Load.Workers, "caller")+": "+text)
 		}
 	}
 	if c.Interrupted {
-		notes = append(notes, "The run was interrupted.")
+		notes = append(notes, interruptedNote)
 	}
 	return notes
 }

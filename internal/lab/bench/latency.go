@@ -51,8 +51,43 @@ func (l Latency) at(percent float64) float64 {
 	return 0
 }
 
-// text is at, for people.
-func (l Latency) text(percent float64) string { return short(l.at(percent)) }
+// percentiles returns the line of a [percentileChart]. It stops at p99.9, or earlier if there are
+// too few samples.
+func (l Latency) percentiles(name string) report.Line {
+	const stepsPerDecade = 12
+	line := report.Line{Name: name}
+	for step := 0.0; step <= 3*stepsPerDecade; step++ {
+		if oneIn := math.Pow(10, step/stepsPerDecade); oneIn <= float64(l.count()) {
+			line.Points = append(line.Points, report.Point{X: oneIn, Y: l.at(100 - 100/oneIn)})
+		}
+	}
+	return line
+}
+
+// percentileChart draws latency by percentile. Its X is N for the latency that one call in N
+// exceeds, so that a logarithmic axis stretches the tail.
+func percentileChart(lines []report.Line) *report.Chart {
+	percentile := func(oneIn float64) string {
+		if oneIn == 1 {
+			return "min"
+		}
+		return fmt.Sprintf("p%.4g", 100-100/oneIn)
+	}
+	return &report.Chart{
+		About: "latency by percentile",
+		X:     report.Axis{Name: "percentile", Scale: report.Log, Format: percentile},
+		Y:     latencyAxis,
+		Lines: lines,
+	}
+}
+
+// text formats a percentile for people.
+func (l Latency) text(percent float64) string {
+	if len(l) == 0 {
+		return "-"
+	}
+	return short(l.at(percent))
+}
 
 // short writes milliseconds.
 func short(ms float64) string { return report.Short(time.Duration(ms * float64(time.Millisecond))) }

@@ -60,7 +60,7 @@ func (k Keys) Parse() (kind string, n int, err error) {
 	}
 	n, err = strconv.Atoi(number)
 	if err != nil || n < 1 || n > limit {
-		return "", 0, errors.New("want distinct, one, a number of keys, sets:N, slots:N, or readers:N with N from 1 to 100")
+		return "", 0, errors.New("want distinct, one, a number of keys up to 1000000, sets:N up to 64, slots:N up to 1000, or readers:N with N from 1 to 100")
 	}
 	return kind, n, nil
 }

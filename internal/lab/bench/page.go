@@ -19,25 +19,25 @@ var (
 	latencyAxis = report.Axis{Scale: report.Log, Format: short}
 )
 
-// Page shows the result with charts.
+const interruptedNote = "The benchmark was interrupted, so these results are partial."
+
+// Page presents the result with charts.
 func (r *Result) Page() *report.Page {
-	lead := []string{report.Grouped(r.PerSecond) + " locks/s"}
-	lead = append(lead, r.lead(fmt.Sprintf("%d workers", r.Load.Workers))...)
 	return &report.Page{
 		Title: "What a lock costs",
-		Lead:  lead,
+		Lead:  append([]string{report.Grouped(r.PerSecond) + " locks/s"}, r.setup(r.describeNodes(), plural(r.Load.Workers, "worker"))...),
 		Blocks: []report.Block{
 			{Heading: "Latency", Table: r.latencyTable()},
-			{Heading: "Latency over time", Chart: r.latencyChart()},
-			{Heading: "Throughput over time", Chart: r.throughputChart()},
 			{
-				Heading: "Memory over time",
-				Text:    "What the processes that lock held together.",
-				Chart:   r.memoryChart(),
+				Heading: "Latency by percentile",
+				Chart:   percentileChart([]report.Line{r.Lock.percentiles("lock"), r.Unlock.percentiles("unlock")}),
 			},
+			{Heading: "Lock latency over time", Chart: r.latencyChart()},
+			{Heading: "Throughput over time", Chart: r.throughputChart()},
+			{Heading: "Memory over time", Text: "Total memory of the client processes.", Chart: r.memoryChart()},
 			{
 				Heading: "Nodes",
-				Text:    "Refused: mostly, because another client had the key. Latencies are those of one node's answers.",
+				Text:    "How each node answered, and how quickly. A node usually refuses because another client holds the key.",
 				Table:   r.nodeTable(),
 			},
 		},
@@ -45,26 +45,47 @@ func (r *Result) Page() *report.Page {
 	}
 }
 
-// lead says what was measured: on which nodes, what workers did, and where and when.
-func (r *Result) lead(workers string) []string {
-	l := &r.Load
-	if l.Processes > 1 {
-		workers += fmt.Sprintf(" in each of %d processes", l.Processes)
+func (r *Result) describeNodes() string {
+	switch {
+	case r.Layout != testbed.Independent:
+		return testbed.Spec{Kind: r.Kind, Layout: r.Layout}.Describe()
+	case r.Kind == "":
+		return plural(len(r.Nodes), "existing node")
 	}
+	return fmt.Sprintf("%s (%s)", setupName(len(r.Nodes), r.Scenario), r.Kind.Plural())
+}
+
+// setup describes what was measured: the nodes, the load and the machine.
+func (r *Result) setup(nodes, workers string) []string {
+	l := &r.Load
+	if r.Nodes[0].Version != "" {
+		nodes += ", version " + r.Nodes[0].Version
+	}
+	if r.Kind != "" && r.Kind != testbed.Embedded && r.Layout == testbed.Independent {
+		nodes += ", appendfsync always"
+	}
+	lines := []string{"Nodes: " + nodes}
+	if len(r.RTT) > 0 {
+		var times []string
+		for _, ms := range r.RTT {
+			times = append(times, short(ms))
+		}
+		lines = append(lines, "Simulated round-trip times: "+strings.Join(times, ", "))
+	}
+	if l.Processes > 1 {
+		workers += " in each of " + plural(l.Processes, "process")
+	}
+	workers += fmt.Sprintf(" for %s, keys %s, TTL %v", short(r.Seconds*1000), l.Keys, l.TTL)
 	if l.Rate > 0 {
-		workers += fmt.Sprintf(", %g locks/s wanted", l.Rate)
+		workers += fmt.Sprintf(", target rate %g locks/s", l.Rate)
 	}
 	if l.Hold > 0 {
-		workers += fmt.Sprintf(", held for %v", l.Hold)
+		workers += fmt.Sprintf(", each lock held for %v", l.Hold)
 	}
 	if l.Plain {
-		workers += ", mode plain"
+		workers += ", plain mode"
 	}
-	return []string{
-		fmt.Sprintf("%s, version %s", testbed.Spec{Kind: r.Kind, Layout: r.Layout, Nodes: len(r.Nodes)}.Describe(), r.Nodes[0].Version),
-		fmt.Sprintf("%s, keys %s, TTL %v, %s", workers, l.Keys, l.TTL, short(r.Seconds*1000)),
-		r.Machine + ", " + r.Started.Format(time.DateTime),
-	}
+	return append(lines, "Load: "+workers, "Machine: "+r.Machine+", "+r.Started.Format(time.DateTime))
 }
 
 func (r *Result) latencyTable() *report.Table {
@@ -139,35 +160,36 @@ func (r *Result) chart(y report.Axis, names []string, values func(Point) []float
 // secondsAt returns how far the run was at t.
 func (r *Result) secondsAt(t time.Time) float64 { return t.Sub(r.Started).Seconds() }
 
-// notes are the figures that need words.
+// notes returns the figures that don't fit a table.
 func (r *Result) notes() []string {
 	var notes []string
 	note := func(format string, args ...any) { notes = append(notes, fmt.Sprintf(format, args...)) }
-	note("A lock cost the client %s of processor time; it held %d MB at the end.", short(r.CPU/1000), r.Memory>>20)
+	if r.Locks > 0 {
+		note("The client used %s of CPU time per lock and %d MB of memory at the end.", short(r.CPU/1000), r.Memory>>20)
+	}
 	if r.Load.Keys != "distinct" && r.Locks > 0 {
-		handoffs := 100 * float64(r.Handoffs) / float64(r.Locks)
-		rounds := float64(r.Rounds) / float64(r.Locks)
-		note("%.0f %% of the locks came from another caller in the process; %.2f rounds for each lock.", handoffs, rounds)
+		note("%.0f%% of locks were handed off within a process.", 100*float64(r.Handoffs)/float64(r.Locks))
+		note("A lock took %.2f rounds of requests to the nodes on average.", float64(r.Rounds)/float64(r.Locks))
 		note("Each worker got %s to %s locks.", report.Grouped(r.Fewest), report.Grouped(r.Most))
 	}
 	if r.Unfinished > 0 {
-		note("%d calls were still waiting at the end, each for more than %v.", r.Unfinished, unfinishedAfter)
+		note("At the end, %s had been waiting for more than %v.", plural(r.Unfinished, "call"), unfinishedAfter)
 	}
 	notes = append(notes, r.incidents()...)
 	if r.Interrupted {
-		note("The run was interrupted.")
+		note(interruptedNote)
 	}
 	return notes
 }
 
-// incidents are the errors and the faults.
+// incidents lists the errors and the faults.
 func (r *Result) incidents() []string {
 	var all []string
 	for _, text := range slices.Sorted(maps.Keys(r.Errors)) {
-		all = append(all, fmt.Sprintf("%s times: %s", report.Grouped(r.Errors[text]), text))
+		all = append(all, fmt.Sprintf("%s failed: %s", plural(r.Errors[text], "call"), text))
 	}
 	for _, f := range r.Faults {
-		all = append(all, fmt.Sprintf("%s, %.2fs to %.2fs", faultText(f), r.secondsAt(f.Started), r.secondsAt(f.Over)))
+		all = append(all, fmt.Sprintf("Fault %s, from %.2fs to %.2fs", faultText(f), r.secondsAt(f.Started), r.secondsAt(f.Over)))
 	}
 	return all
 }
@@ -177,5 +199,9 @@ func faultText(f testbed.Injection) string {
 	for _, n := range f.Nodes {
 		nodes = append(nodes, strconv.Itoa(n+1))
 	}
-	return fmt.Sprintf("%s on node %s", f.Fault, strings.Join(nodes, ", "))
+	noun := "node"
+	if len(nodes) > 1 {
+		noun = "nodes"
+	}
+	return fmt.Sprintf("%s on %s %s", f.Fault, noun, strings.Join(nodes, ", "))
 }

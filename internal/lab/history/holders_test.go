@@ -65,6 +65,7 @@ func TestLostLeaseNeedsACause(t *testing.T) {
 // A release that fails or is slow needs a cause. This one is called at 100 s.
 func TestFailedReleaseNeedsACause(t *testing.T) {
 	outage := func(until time.Duration) []Obstacle { return []Obstacle{during(Silent, 0, 99*second, until)} }
+	down := func(until time.Duration) []Obstacle { return []Obstacle{during(Down, 0, 99*second, until)} }
 	for _, c := range []struct {
 		name      string
 		obstacles []Obstacle
@@ -83,6 +84,18 @@ func TestFailedReleaseNeedsACause(t *testing.T) {
 		{name: "fails after a short outage", obstacles: outage(101 * second), call: Release{Error: "no quorum"}, took: 7 * second},
 		{name: "gives up at once in a short outage", obstacles: outage(101 * second), call: Release{Error: "no quorum"}},
 		{name: "waits for more than a TTL", obstacles: outage(200 * second), call: Release{Error: "no quorum"}, took: 11 * second},
+		{name: "Do waits for one timeout", obstacles: outage(200 * second), call: Release{Op: "Do"}, took: 500 * ms, hasCause: true},
+		{name: "Do waits for longer", obstacles: outage(200 * second), call: Release{Op: "Do"}, took: second},
+		{name: "Unlock gives up on nodes that are down", obstacles: down(104 * second), call: Release{Op: "Unlock", Error: "no quorum"}, took: 2 * second, hasCause: true},
+		{name: "Unlock waits for nodes that are down", obstacles: down(104 * second), call: Release{Op: "Unlock"}, took: 4 * second},
+		{name: "Unlock waits for nodes that may hang", obstacles: outage(104 * second), call: Release{Op: "Unlock"}, took: 4 * second, hasCause: true},
+		{name: "Detach gives up on nodes that are down", obstacles: down(104 * second), call: Release{Op: "Detach", Error: "no quorum"}, took: 2 * second},
+		{name: "Detach gives up when its ticket expires", obstacles: down(104 * second),
+			call: Release{Op: "Detach", Error: "no quorum", Expires: 102 * second}, took: 2 * second, hasCause: true},
+		{name: "Unlock takes an expired key for a loss", obstacles: outage(200 * second), call: Release{Op: "Unlock", Error: "lost", Lost: true}, took: 7 * second},
+		{name: "Unlock finds the key forgotten", obstacles: []Obstacle{during(Forgetful, 0, 99*second, 99*second)},
+			call: Release{Op: "Unlock", Error: "lost", Lost: true}, hasCause: true},
+		{name: "Elect leads again after resigning", obstacles: outage(200 * second), call: Release{Op: "Elect", Error: "lost", Lost: true}, took: 20 * second},
 	} {
 		call := c.call
 		call.Process, call.Keys, call.TTL, call.Trusted = 1, []string{"k"}, 10*second, 107*second

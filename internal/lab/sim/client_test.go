@@ -143,6 +143,7 @@ func (c *client) hold(p *process, caller *workload.Client, h *workload.Holding, 
 		},
 		Extended: p.extended,
 		Unlocked: p.unlocked,
+		Finished: p.finished,
 	}
 	lasts := exponential(c.r, 100*time.Millisecond)
 	if c.r.IntN(10) == 0 {
@@ -206,6 +207,20 @@ func (p *process) unlocked(h *workload.Holding, err error) {
 	}
 	if h.Lease.Err() == nil {
 		p.broken("a lease is held after Unlock")
+	}
+}
+
+// finished checks what Do, RDo, Once or Elect has returned after its function. Package history
+// checks how long that took, and that ErrLost is true.
+func (p *process) finished(h *workload.Holding, err error) {
+	switch {
+	case h.Lease.Err() == nil:
+		p.broken("a lease is still held after its function has ended with %v", err)
+	case err == workload.ErrPanic, p.closed.Load():
+	case h.Attempt.Lost && !errors.Is(err, redlock.ErrLost):
+		p.broken("the lease on %s was lost during the work, but the call returned %v", h.Lease.Key(), err)
+	case err != nil && !errors.Is(err, redlock.ErrLost):
+		p.broken("the work on %s succeeded, but the call returned %v", h.Lease.Key(), err)
 	}
 }
 

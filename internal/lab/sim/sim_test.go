@@ -6,7 +6,8 @@
 // package replay. With go test alone, a rare failure may need a few repetitions.
 //
 // procedure_test.go has the operator's procedures. longkey_test.go uses tickets and finished jobs, and
-// ledger_test.go checks what is promised for them.
+// ledger_test.go checks what is promised for them. calls_test.go checks how long calls block, and that
+// their results are true.
 package sim
 
 import (

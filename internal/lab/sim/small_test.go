@@ -71,7 +71,8 @@ func (k kind) checkSmall(t *testing.T) {
 	}
 	t.Logf("%d worlds from seed %d, %.1f simulated hours in %v: %d locks, %d lost leases, %d faults, %d late requests, %d tickets delivered twice, %d promises broken; history %s",
 		*seeds, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.lost, total.faults, total.late, total.twice, len(total.problems), total.digest)
-	if showsEnough := total.locks > 0 && (total.late > 0 || *seeds < 50); !showsEnough && !t.Failed() {
+	holdsUpRequests := k.name != "Calls"
+	if showsEnough := total.locks > 0 && (total.late > 0 || *seeds < 50 || !holdsUpRequests); !showsEnough && !t.Failed() {
 		t.Error("the test shows too little")
 	}
 }

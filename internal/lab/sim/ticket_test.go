@@ -65,7 +65,7 @@ func (c *client) keepTicket(p *process, before workload.Call, h *workload.Holdin
 	for range 4 {
 		ctx, cancel := workload.WithRandomTimeout(context.Background(), c.r, pick(c.r, 2*time.Millisecond, time.Second))
 		if c.r.IntN(2) == 0 {
-			err = c.borrow(ctx, p, before, ticket)
+			err = c.borrow(ctx, p, before, issued{ticket, until.Sub(c.start)})
 		} else {
 			var next redlock.Ticket
 			began := time.Now()
@@ -100,10 +100,10 @@ func (c *client) keepTicket(p *process, before workload.Call, h *workload.Holdin
 }
 
 // borrow resumes a ticket, and gives the lease back to it. It returns the error of Resume.
-func (c *client) borrow(ctx context.Context, p *process, before workload.Call, ticket string) error {
-	call := resumption(before, ticket)
+func (c *client) borrow(ctx context.Context, p *process, before workload.Call, t issued) error {
+	call := resumption(before, t.text)
 	call.Release = func(h *workload.Holding) {
-		_ = h.Release(context.Background(), "Return", h.Lease.Return) // what a node has missed comes before the next call
+		_ = h.Return(context.Background(), t.until) // what a node has missed comes before the next call
 	}
 	return p.caller(c.id, c.r).Lock(ctx, call)
 }

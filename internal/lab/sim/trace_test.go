@@ -37,7 +37,7 @@ func TestReplay(t *testing.T) {
 	if !exact {
 		t.Skip("needs the overlay of package replay, which make sim has")
 	}
-	for _, kind := range []kind{storms, operations, services, races} {
+	for _, kind := range []kind{storms, operations, services, races, calls} {
 		first, other := kind.run(t, *seed).digest(), kind.run(t, *seed+1).digest()
 		if again := kind.run(t, *seed).digest(); again != first || other == first {
 			t.Errorf("%s: seed %d gave the histories %s and %s, and the next seed %s", kind.name, *seed, first, again, other)

@@ -23,7 +23,8 @@ type Strategy struct {
 	// A strategy has one of these. acquire returns a lease, and run has one while it calls use.
 	acquire func(ctx context.Context, t target) (*redlock.Lease, error)
 	run     func(ctx context.Context, t target, use func(context.Context, *redlock.Lease)) error
-	again   bool // run locks again after it has lost a lease
+	method  string // the name of the method that run calls
+	again   bool   // run locks again after it has lost a lease
 }
 
 // Runs reports whether the strategy has its lease while a function runs, and releases it itself.
@@ -68,7 +69,7 @@ var (
 		},
 	}
 	Do = &Strategy{
-		Waits: true, weight: 2,
+		Waits: true, weight: 2, method: "Do",
 		run: func(ctx context.Context, t target, use func(context.Context, *redlock.Lease)) error {
 			return t.locker.Do(ctx, t.keys[0], func(ctx context.Context, lease *redlock.Lease) error {
 				use(ctx, lease)
@@ -77,7 +78,7 @@ var (
 		},
 	}
 	Elect = &Strategy{
-		Waits: true, Fenced: true, weight: 1, again: true,
+		Waits: true, Fenced: true, weight: 1, method: "Elect", again: true,
 		run: func(ctx context.Context, t target, use func(context.Context, *redlock.Lease)) error {
 			return t.locker.Elect(ctx, t.keys[0], func(ctx context.Context, term uint64) error {
 				lease := redlock.FromContext(ctx)
@@ -126,7 +127,7 @@ var (
 		},
 	}
 	RDo = &Strategy{
-		Waits: true, Fenced: true, Shared: true, weight: 1,
+		Waits: true, Fenced: true, Shared: true, weight: 1, method: "RDo",
 		run: func(ctx context.Context, t target, use func(context.Context, *redlock.Lease)) error {
 			return t.locker.RDo(ctx, t.keys[0], func(ctx context.Context, lease *redlock.Lease) error {
 				use(ctx, lease)
@@ -178,7 +179,7 @@ func (k Keys) Draw(r *rand.Rand, strategy *Strategy) []string {
 // Once returns the strategy that runs a job, whose key stays for atLeast.
 func Once(atLeast time.Duration) *Strategy {
 	return &Strategy{
-		Fenced: true,
+		Fenced: true, method: "Once",
 		run: func(ctx context.Context, t target, use func(context.Context, *redlock.Lease)) error {
 			return t.locker.Once(ctx, t.keys[0], atLeast, func(ctx context.Context) error {
 				use(ctx, redlock.FromContext(ctx))

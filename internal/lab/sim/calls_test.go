@@ -1,0 +1,241 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/lab/workload"
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file has the worlds that take the caller's point of view. A world is a series of episodes. In
+// each, one process makes a call, the faults of trouble_test.go strike around the end of its work,
+// and the result is compared with what the nodes store and what another process can do afterwards.
+// calls_tickets_test.go has the episodes with tickets, and idle_test.go those that measure memory.
+
+var calls = kind{"Calls", func(t *testing.T, seed uint64) *world {
+	r := rand.New(rand.NewPCG(seed, 0))
+	ttl := pick(r, 3*time.Second, redlock.DefaultTTL, redlock.DefaultTTL, redlock.DefaultMaxTTL)
+	w := newSmallWorld(t, seed, pick(r, 1, 3, 3, 3, 3, 5), 0, ttl)
+	rate := 1 + pick(r, -0.95, 0, 0.95)*drift
+	w.note("the TTL is %v, and the nodes' clocks run at a rate of %.2f", ttl, rate)
+	for _, n := range w.nodes {
+		n.SetRate(rate)
+	}
+	s := &stage{world: w, r: r, subject: w.launchSmall(1, ttl), witness: w.launchSmall(2, ttl)}
+	type play = func(*episode)
+	plays := []play{
+		(*episode).runFunction, (*episode).runFunction, (*episode).runJob, (*episode).lockAndUnlock,
+		(*episode).detach, (*episode).resume, (*episode).resume, (*episode).changeTicket, (*episode).closeLocker,
+	}
+	for i := range 10 {
+		s.play(fmt.Sprint("call/", i), pick(r, plays...), r.IntN(3) == 0)
+	}
+	switch r.IntN(14) { // Each of these costs more than the rest of the world.
+	case 0:
+		s.play("many", (*episode).handOff, r.IntN(3) == 0)
+	case 1:
+		s.play("many", (*episode).idleAfterLeases, r.IntN(2) == 0)
+	case 2:
+		s.play("many", (*episode).idleAfterTickets, true)
+	}
+	_ = s.subject.close()
+	_ = s.witness.close()
+	w.judgeOnly("fences", "notice", "holders")
+	return w
+}}
+
+// Calls return within their documented times, their results are true, and an idle process does not
+// pay for the leases that it has had (R9).
+func TestCalls(t *testing.T) { calls.checkSmall(t) }
+
+// stage is a world with two processes.
+type stage struct {
+	*world
+	r       *rand.Rand
+	subject *process // makes the calls that are tested
+	witness *process // checks their effects
+}
+
+// episode is one use of one key.
+type episode struct {
+	*stage
+	key     string
+	working []*memory.Node // the nodes that are not away for the whole episode
+	trouble trouble
+}
+
+// play runs an episode. A minority of the nodes may be away throughout, and the subject may have been
+// idle before.
+func (s *stage) play(key string, play func(*episode), minorityAway bool) {
+	e := &episode{stage: s, key: key, working: shuffled(s.r, s.nodes)}
+	defer time.Sleep(settled)
+	if minority := (len(s.nodes) - 1) / 2; minority > 0 && minorityAway {
+		defer s.setFault(pick(s.r, memory.Cut, memory.Cut, memory.Hung, memory.BlackHole), e.working[:minority]...)()
+		e.working = e.working[minority:]
+		if s.r.IntN(2) == 0 { // The subject finds out before the episode.
+			_ = e.caller().Lock(context.Background(), workload.Call{Strategy: workload.TryLock, Keys: []string{"warm"}})
+		}
+	}
+	time.Sleep(pick(s.r, 0, upTo(s.r, 2*time.Second), upTo(s.r, 3*s.maxTTL)))
+	s.note("the episode of %s begins", key)
+	play(e)
+	e.trouble.running.Wait()
+}
+
+// caller returns a client of the subject.
+func (e *episode) caller() *workload.Client {
+	c := e.subject.caller(1, e.random(e.r.Uint64()))
+	c.ProbeInterval = e.probeInterval()
+	c.Checks = workload.Checks{Probed: func(*workload.Holding) { e.observe() }, Unlocked: e.subject.unlocked, Finished: e.subject.finished}
+	return c
+}
+
+// lock makes a call for the episode's key. Trouble begins only once the subject has the key, so the
+// call must get it.
+func (e *episode) lock(call workload.Call) {
+	call.Keys, call.Own = []string{e.key}, true
+	used, use := false, call.Use
+	call.Use = func(h *workload.Holding) {
+		if isFirst := !used; isFirst && use != nil { // Elect may lead again.
+			use(h)
+		}
+		used = true
+	}
+	if err := e.caller().Lock(context.Background(), call); err != nil && !used {
+		e.broken("a majority is healthy, but locking %s failed: %v", e.key, err)
+	}
+}
+
+// work starts the trouble, and holds the lease until the moment at which the trouble is aimed.
+func (e *episode) work(h *workload.Holding) {
+	h.Keep(context.Background(), e.startTrouble(h.Lease.Owner()))
+	e.note("the work on %s ends; the lease has %v left", e.key, h.Lease.Left())
+	if !errors.Is(h.Lease.Err(), redlock.ErrLost) {
+		return
+	}
+	e.count(&e.tally.lost)
+	if wasRefused := e.now() < h.Attempt.Trusted; wasRefused && isMajority(e.keptRecently(), e.nodes) {
+		e.broken("the lease on %s was lost within its window, although %s had its key", e.key, names(e.keptRecently()))
+	}
+}
+
+// runFunction calls Do, RDo or Elect with a function that may panic.
+func (e *episode) runFunction() {
+	e.lock(workload.Call{Strategy: pick(e.r, workload.Do, workload.Do, workload.RDo, workload.Elect), Use: e.work, Panics: e.r.IntN(4) == 0})
+	e.expectFree()
+}
+
+// lockAndUnlock calls Unlock, sometimes with a context that is already canceled.
+func (e *episode) lockAndUnlock() {
+	e.lock(workload.Call{Strategy: pick(e.r, workload.Lock, workload.Lock, workload.RLock), Use: e.work, Release: e.unlock})
+	e.expectFree()
+}
+
+func (e *episode) unlock(h *workload.Holding) {
+	if e.r.IntN(4) == 0 {
+		h.Unlock()
+		return
+	}
+	err := h.Release(context.Background(), "Unlock", h.Lease.Unlock)
+	e.note("Unlock returns %v", err)
+	e.subject.unlocked(h, err)
+	if err != nil && e.isShortOutage() {
+		e.broken("Unlock of %s did not ride out an outage of %v: %v", e.key, e.trouble.until-e.trouble.from, err)
+	}
+}
+
+// expectFree checks that the release reaches every node that comes back, even if the caller has not
+// waited for that.
+func (e *episode) expectFree() {
+	e.awaitCalm()
+	for _, n := range e.working {
+		if value, err := n.Get(e.key); err == nil {
+			e.broken("%s is released, but %s still stores %q for %v", e.key, names([]*memory.Node{n}), value, n.TTL(e.key))
+		}
+	}
+}
+
+// runJob calls Once, and has the witness try the same job shortly before it is due again.
+func (e *episode) runJob() {
+	atLeast := time.Second + upTo(e.r, pick(e.r, e.maxTTL, 5*e.maxTTL))
+	due := e.now() + atLeast
+	e.note("the job %s is due again at %v", e.key, due)
+	e.lock(workload.Call{Strategy: workload.Once(atLeast), Use: e.work, Panics: e.r.IntN(4) == 0})
+	time.Sleep(due - e.now() - upTo(e.r, atLeast/10))
+	_ = e.witness.locker.Once(context.Background(), e.key, 0, func(context.Context) error {
+		if early := due - e.now(); early > 0 && !e.trouble.forgets {
+			e.broken("the job %s ran again %v too early", e.key, early)
+		}
+		return nil
+	})
+}
+
+// closeLocker calls Close while a lease is held, and replaces the subject.
+func (e *episode) closeLocker() {
+	// Close waits for five seconds or one window, which must cover a reconnect and the release.
+	outlasts := min(3*time.Second, e.maxTTL/2)
+	p := e.subject
+	e.lock(workload.Call{Strategy: pick(e.r, workload.Lock, workload.Do), Use: func(h *workload.Holding) {
+		e.work(h)
+		h.Attempt.End(e.now(), h.Lease)
+		began := e.now()
+		err := p.close()
+		e.note("Close returns %v", err)
+		took := e.now() - began
+		e.trouble.running.Wait()
+		time.Sleep(e.trouble.roundTrip + usualTrip) // Requests that are under way arrive.
+		free := except(e.working, e.holders(h.Lease.Owner()))
+		switch {
+		case err == nil && isMajority(e.holders(h.Lease.Owner()), e.nodes):
+			e.broken("Close returned nil, but a majority still stores %s", e.key)
+		case !h.Attempt.Lost && !isMajority(free, e.nodes) && e.trouble.until < began+outlasts:
+			e.broken("Close gave up after %v, although a majority was back after %v, so nobody can lock %s: %v", took, e.trouble.until-began, e.key, err)
+		}
+	}})
+	e.subject = e.open(p.id, p.cfg, e.r)
+}
+
+// holders returns the nodes that store the episode's key for owner.
+func (e *episode) holders(owner string) (some []*memory.Node) {
+	for _, n := range e.nodes {
+		if holds(n, e.key, owner) {
+			some = append(some, n)
+		}
+	}
+	return some
+}
+
+// handOff has goroutines pass the key to each other as fast as they can. A grant reserves a block of
+// fencing tokens, and a holder beyond that block could share its token with the next grant (R5).
+func (e *episode) handOff() {
+	var mu sync.Mutex
+	holders := make(map[string]int) // by owner; guarded by mu
+	call := workload.Call{Strategy: workload.Lock, Keys: []string{e.key}, Release: unlockAndWait}
+	hold := 1 + upTo(e.r, time.Millisecond)
+	call.Use = func(h *workload.Holding) {
+		time.Sleep(hold)
+		mu.Lock()
+		defer mu.Unlock()
+		if holders[h.Lease.Owner()]++; holders[h.Lease.Owner()] > protocol.MaxHolders {
+			e.broken("a grant of %s had more holders than its %d fencing tokens", e.key, protocol.MaxHolders)
+		}
+	}
+	var all sync.WaitGroup
+	for range 3 + e.r.IntN(5) {
+		c := e.subject.caller(1, nil)
+		all.Go(func() {
+			for range 60 {
+				_ = c.Lock(context.Background(), call)
+			}
+		})
+	}
+	all.Wait()
+}

@@ -278,8 +278,7 @@ func (p *process) isServedPromptly(span history.Span) bool {
 	if recordsObstacles := p.history.Nodes > 0; !recordsObstacles {
 		return !p.hasTickets.Load()
 	}
-	// A node in its restart wait gives the keys to nobody else, so Close waits for the others (R9).
-	return !p.dead.Load() && p.history.Granting(p.id, span, p.cfg.NodeTimeout/2)
+	return !p.dead.Load() && p.history.Answering(p.id, span, p.cfg.NodeTimeout/2)
 }
 
 // run goes through storms, after each of which everything must work again and nothing may be left,

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"strings"
 
 	"github.com/quorumlock/quorumlock/integration/peers/turn"
 )
@@ -19,7 +20,7 @@ type client struct {
 // Title is the name for readers who do not know this library's modes.
 func (c client) Title() string {
 	if c.Ours {
-		return "quorumlock " + c.Name
+		return strings.Replace("quorumlock "+c.Name, " Fenced", "", 1) // the default mode needs no name
 	}
 	return c.Name
 }
@@ -30,45 +31,45 @@ var missing = map[string]string{}
 var clients = []client{
 	{
 		Name:  "Fenced",
-		Note:  "its defaults",
+		Note:  "`Lock` with the default settings.",
 		start: startRedis,
 		Ours:  true,
 	},
 	{
 		Name:  "Plain",
-		Note:  "without fences, and without protection against nodes that lose their data",
+		Note:  "`Plain` mode, which has no fencing tokens and no protection against nodes that lose their data.",
 		start: startRedis,
 		Ours:  true,
 	},
 	{
 		Name:  "RLock",
-		Note:  "`Fenced`, but each lock is that of a reader",
+		Note:  "read locks with the default settings.",
 		start: startRedis,
 		Ours:  true,
 	},
 	{
 		Name:  "redsync",
-		Note:  "redsync over go-redis, defaults of both",
+		Note:  "redsync on go-redis, both with their default settings.",
 		start: startRedis,
 	},
 	{
 		Name:  "redsync over rueidis",
-		Note:  "redsync over its adapter for rueidis, which pipelines commands of all callers",
+		Note:  "redsync with its adapter for rueidis, which pipelines the commands of all callers.",
 		start: startRedis,
 	},
 	{
 		Name: "rueidislock",
-		Note: "not a Redlock: it talks to one server or one cluster, where it needs two of three keys " +
-			"for each lock, and asks for them one after the other. Here it has **one server**, so it " +
-			"does not outlive a server's failure. Its defaults, and `NoLoopTracking`. For one server, its " +
-			"README advises `KeyMajority: 1`, with which a lock has only one key",
+		Note: "not a Redlock. It uses one server or cluster and acquires two of three keys per lock, one " +
+			"after the other. It runs on **one server** here, so it would not survive a server failure. It " +
+			"uses its default settings plus `NoLoopTracking`. For a single server its README recommends " +
+			"`KeyMajority: 1`, which takes only one key per lock.",
 		start: startOneRedis,
 	},
 	{
 		Name: turn.RawSockets,
-		Note: "no library, but the limit of these servers. One thread writes a `SET NX PX` for each " +
-			"worker to all servers, waits for a majority, and does the same with the script that " +
-			"releases. It has no owner ids, timeouts or fences",
+		Note: "no library, to show the servers' limit. One thread sends a `SET NX PX` per worker to all " +
+			"servers, waits for a majority, and then does the same with the release script. There are no " +
+			"owner IDs, timeouts or fencing tokens.",
 		start: startRedis,
 	},
 }

@@ -20,7 +20,7 @@ func init() {
 	workerTags = "etcd"
 	clients = append(clients, client{
 		Name:  "etcd",
-		Note:  "`concurrency.Mutex` on three members. Each worker has a session, whose mutexes exclude those of other sessions",
+		Note:  "`concurrency.Mutex` on three members. Each worker has its own session, because mutexes only exclude other sessions.",
 		start: startEtcd,
 	})
 }

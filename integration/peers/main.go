@@ -43,12 +43,12 @@ func main() {
 	flag.StringVar(&o.only, "only", "", "workloads, comma-separated: "+strings.Join(families(), ", ")+
 		", one of a family such as far20, occasional, hotkey, semaphore, capacity, stall or stallholders, or none; default all, with -base 1, 16, 64 and 256 workers")
 	flag.StringVar(&o.clients, "clients", "", "clients, comma-separated, such as Fenced,redsync; default all, with -base Fenced,Plain")
-	flag.IntVar(&o.rounds, "rounds", defaultRounds, "how often each client has its turn; long workloads have fewer rounds")
+	flag.IntVar(&o.rounds, "rounds", defaultRounds, "runs per client; long workloads have fewer")
 	flag.IntVar(&o.longRounds, "long-rounds", 0, "runs per client for every workload, including the long ones")
 	flag.IntVar(&o.fleet, "fleet", 0, "use this many `processes` in the fleet workloads")
-	flag.DurationVar(&o.turn, "turn", defaultTurn, "how long a turn is measured; -rounds 2 -turn 300ms shows that everything works")
+	flag.DurationVar(&o.turn, "turn", defaultTurn, "how long to measure each run; use -rounds 2 -turn 300ms for a quick check")
 	flag.StringVar(&o.checkout, "write", "", "write docs/benchmarks.md and the results into this `checkout`; default: both on stdout")
-	flag.StringVar(&o.save, "save", "", "keep the result of each workload in this `file`; the page also has the file's other results")
+	flag.StringVar(&o.save, "save", "", "save results in this `file`; workloads that are not measured keep their saved results")
 	flag.StringVar(&o.profile, "profile", "", "write a CPU profile of each turn of this library into this `directory`; for Spread, one for each stage, and the log")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -64,7 +64,7 @@ func compare(ctx context.Context, o options) (err error) {
 		return err
 	}
 	if workerTags != "etcd" {
-		missing["etcd"] = "etcd is left out: this program was compiled without -tags etcd."
+		missing["etcd"] = "etcd was not measured because the benchmark was built without -tags etcd."
 	}
 	r := &run{Rounds: o.rounds, Turn: o.turn, longRounds: o.longRounds, profiles: o.profile}
 	if o.profile != "" {
@@ -81,6 +81,9 @@ func compare(ctx context.Context, o options) (err error) {
 		return err
 	}
 	defer os.RemoveAll(r.dir)
+	if o.only == "none" && len(r.results) == 0 {
+		return fmt.Errorf("%s has no saved results: measure first, without -only none", o.save)
+	}
 	if o.only != "none" {
 		if err := r.addClients(ctx, o.wantedClients(), o.base); err != nil {
 			return err

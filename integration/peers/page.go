@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"text/template"
 
 	"github.com/quorumlock/quorumlock/integration/peers/turn"
@@ -23,12 +24,11 @@ import (
 var templateFiles embed.FS
 
 var templates = template.Must(template.New("").Funcs(template.FuncMap{
-	"grouped": report.Grouped[int],
-	"machine": func() string {
-		// What is not known is left out.
-		said, _ := exec.Command("sh", "-c", machine).Output()
-		return string(said)
-	},
+	"grouped":    report.Grouped[int],
+	"label":      label,
+	"quorumArgs": func() string { return quorumArgs },
+	"rounded":    rounded,
+	"pair":       func(r result, column string) any { return map[string]any{"Result": r, "Column": column} },
 }).ParseFS(templateFiles, "*.tmpl"))
 
 // writePages writes the manual's summary, all results and their picture into a checkout. Without
@@ -167,7 +167,7 @@ func (r *run) Notes() []string {
 func (r *run) curve() *report.Picture {
 	chart := func(scale report.Scale, column string) *report.Chart {
 		chart := &report.Chart{
-			X: report.Axis{Name: "callers", Scale: report.Log, Format: report.Grouped[float64]},
+			X: report.Axis{Name: "goroutines", Scale: report.Log, Format: report.Grouped[float64]},
 			Y: report.Axis{Scale: scale, Format: tick},
 		}
 		for _, c := range r.On("callers10").Clients {
@@ -179,9 +179,9 @@ func (r *run) curve() *report.Picture {
 		}
 		return chart
 	}
-	return &report.Picture{Title: "More and more callers", Blocks: []report.Block{
+	return &report.Picture{Title: "Overload", Blocks: []report.Block{
 		{Heading: "Locks per second", Chart: chart(report.Linear, "locks/s")},
-		{Heading: "Median latency, ms", Chart: chart(report.Log, "p50 ms")},
+		{Heading: "Median latency (ms)", Chart: chart(report.Log, "p50 ms")},
 	}}
 }
 
@@ -193,10 +193,32 @@ func tick(value float64) string {
 	return report.Grouped(value)
 }
 
-// machine prints what the figures were measured on: the processor, how fast 100 small writes get to
-// the disk, and the versions of all programs and clients. It needs Linux.
-const machine = `grep -m 1 'model name' /proc/cpuinfo
+// Machines describes the machines on which the results were measured.
+func (r *run) Machines() (all []string) {
+	for _, one := range r.results {
+		if one.Machine != "" && !slices.Contains(all, one.Machine) {
+			all = append(all, one.Machine)
+		}
+	}
+	return all
+}
+
+// machine returns the CPU and the versions of all servers and clients. It omits what it can't find
+// out, such as the CPU model on systems other than Linux.
+var machine = sync.OnceValue(func() string {
+	return shell(`sed -n 's/^model name.*: //p' /proc/cpuinfo | head -n 1
 echo "$(nproc) cores, $(uname -sr), $(go env GOVERSION)"
-file=$(mktemp); dd if=/dev/zero of="$file" bs=100 count=100 oflag=dsync 2>&1 | tail -n 1; rm "$file"
 redis-server --version; postgres --version
-go list -m github.com/go-redsync/redsync/v4 github.com/redis/go-redis/v9 github.com/redis/rueidis github.com/jackc/pgx/v5 go.etcd.io/etcd/client/v3`
+go list -m github.com/go-redsync/redsync/v4 github.com/redis/go-redis/v9 github.com/redis/rueidis github.com/jackc/pgx/v5 go.etcd.io/etcd/client/v3`)
+})
+
+// diskTime returns how long 100 small synchronous writes take, as GNU dd reports it.
+func diskTime() string {
+	return strings.TrimSpace(shell(`file=$(mktemp)
+LC_ALL=C dd if=/dev/zero of="$file" bs=100 count=100 oflag=dsync 2>&1 | sed -n 's/.*copied, \([^,]*\),.*/\1/p'; rm "$file"`))
+}
+
+func shell(script string) string {
+	out, _ := exec.Command("sh", "-c", script).Output()
+	return string(out)
+}

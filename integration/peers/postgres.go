@@ -18,12 +18,12 @@ func init() {
 	slices.Reverse(folders)
 	os.Setenv("PATH", strings.Join(append(filepath.SplitList(os.Getenv("PATH")), folders...), ":"))
 	if _, err := exec.LookPath("postgres"); err != nil {
-		missing["PostgreSQL advisory"] = "PostgreSQL is left out: this machine has no server; Debian's package is postgresql."
+		missing["PostgreSQL advisory"] = "PostgreSQL was not measured because it is not installed (Debian package: postgresql)."
 		return
 	}
 	clients = append(clients, client{
 		Name:  "PostgreSQL advisory",
-		Note:  "`pg_advisory_lock` on one server with its defaults, by pgx, with a connection for each worker",
+		Note:  "`pg_advisory_lock` through pgx, on one server with default settings and one connection per worker.",
 		start: startPostgres,
 	})
 }

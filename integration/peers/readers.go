@@ -33,7 +33,7 @@ func holdingReaders() workload {
 func writerAmongReaders() workload {
 	w := holdingReaders()
 	w.Name = "writer"
-	w.Title = "The same readers, and a writer in a fifth process"
+	w.Title = "64 readers in 4 processes, and a writer in a fifth"
 	w.play = playWriter
 	w.clients = []string{"RLock"}
 	w.Columns = []string{"wait ÷ hold", "writer's longest wait ms", "readers' longest hold ms", "writer's locks/s", "readers' locks/s", "failed %"}

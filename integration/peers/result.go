@@ -3,12 +3,14 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
 // result is a workload, and what was measured in it.
@@ -24,6 +26,8 @@ type measured struct {
 	Length   time.Duration // of a turn
 	Rough    bool          // the run had fewer or shorter turns than by default
 	Day      string
+	Machine  string
+	Disk     string `json:",omitempty"` // see diskTime
 	Took     time.Duration
 	Figures  map[string][]turn.Figures // by client; one for each round, empty if the turn failed
 	Failures []string                  // of turns
@@ -88,12 +92,12 @@ func (r result) Growth(other result, client, name string) string {
 
 // Turns says how many turns each client had, and how long a load was measured in each.
 func (r result) Turns() string {
-	text := fmt.Sprint(r.Rounds, " turns")
+	text := fmt.Sprint(r.Rounds, " runs")
 	if r.Rounds == 1 {
-		text = "1 turn"
+		text = "1 run"
 	}
 	if (r.Kind == turn.Load || r.Kind == turn.Fleet) && r.Rounds > 0 {
-		text += " of " + r.Length.String()
+		text += " of " + fmt.Sprint(r.Length.Seconds(), " s")
 	}
 	return text
 }
@@ -156,13 +160,22 @@ func count(v float64) string {
 	return strconv.FormatFloat(v, 'g', 2, 64)
 }
 
+// rounded formats an estimate with two significant digits.
+func rounded(v float64) string {
+	if v <= 0 {
+		return "–"
+	}
+	unit := math.Pow(10, math.Floor(math.Log10(v))-1)
+	return report.Grouped(math.Round(v/unit) * unit)
+}
+
 // digits writes three digits, or more before the point.
 func digits(v float64) string {
 	switch {
 	case v == 0:
 		return "0"
 	case v >= 100:
-		return strconv.FormatFloat(v, 'f', 0, 64)
+		return report.Grouped(v)
 	case v >= 10:
 		return strconv.FormatFloat(v, 'f', 1, 64)
 	}

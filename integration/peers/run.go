@@ -42,8 +42,12 @@ func (r *run) measure(ctx context.Context, w workload) (result, error) {
 		Length:  max(r.Turn, w.leastTurn),
 		Rough:   r.Rounds < defaultRounds || r.Turn < defaultTurn,
 		Day:     began.Format(time.DateOnly),
+		Machine: machine(),
 		Figures: map[string][]turn.Figures{},
 	}}
+	if w.disk {
+		found.Disk = diskTime()
+	}
 	for _, c := range r.Clients {
 		if slices.Contains(w.clients, strings.TrimSuffix(c.Name, before)) {
 			found.Clients = append(found.Clients, c)
@@ -87,7 +91,7 @@ func (r *run) take(ctx context.Context, w workload, c client, round int) (turn.F
 	}
 	task := r.task(w, c, round)
 	task.Addrs = on.Addrs()
-	ctx, cancel := context.WithTimeoutCause(ctx, turnTimeout+task.Warm+task.For, errors.New("the turn does not end"))
+	ctx, cancel := context.WithTimeoutCause(ctx, turnTimeout+task.Warm+task.For, errors.New("the run timed out"))
 	defer cancel()
 	t := &team{program: c.program, task: task, on: on}
 	f, err := w.play(ctx, w, t)

@@ -59,9 +59,9 @@ func TestStory(t *testing.T) {
 // A verdict fits on a terminal, with the first problems of each check.
 func TestVerdictText(t *testing.T) {
 	h := history.History{Nodes: 3, Searches: []history.Search{{Node: 1, Error: strings.Repeat("no answer ", 20)}}}
-	text := verdictText(h.Check(), palette{})
+	text := verdictText(&chaos.Report{Verdict: h.Check()}, palette{})
 	fits(t, text)
-	if !strings.Contains(text, "  FAIL  no key was left on any node (0)\n        node 1 could not be searched: no answer") || !strings.Contains(text, "\nFAIL  4 of 4 promises") {
+	if !strings.Contains(text, "  FAIL  no key was left on any node (0)\n        node 1 could not be searched: no answer") || !strings.Contains(text, "\nFAIL  4 of 4 checks") {
 		t.Errorf("got:\n%s", text)
 	}
 }

@@ -56,7 +56,7 @@ func newDemo() *cobra.Command {
 			case asJSON:
 				printVerdict(out, report)
 			default:
-				fmt.Fprintf(out, "\n%s", verdictText(report.Verdict, s.paint))
+				fmt.Fprintf(out, "\n%s", verdictText(report, s.paint))
 			}
 			return verdictEnding(report.Verdict, err)
 		},

@@ -97,7 +97,7 @@ func TestRun(t *testing.T) {
 	if len(r.History.Faults) != 6 || samples < 5 {
 		t.Errorf("got %d faults and %d samples: %+v", len(r.History.Faults), samples, r.Verdict)
 	}
-	for _, text := range []string{"kill empty: node ", "over: kill empty: node ", "pause: process ", "drop-replies: node ", "kill operator", "operator: stop the nodes that were removed", "over: nodes 2-4"} {
+	for _, text := range []string{"kill empty: node ", "end of kill empty: node ", "pause: process ", "drop-replies: node ", "kill operator", "operator: stop the nodes that were removed", "end of nodes 2-4"} {
 		if !slices.ContainsFunc(texts, func(s string) bool { return strings.HasPrefix(s, text) }) {
 			t.Errorf("got no event %q in %q", text, texts)
 		}
@@ -123,16 +123,16 @@ func TestInjectionsAreRecorded(t *testing.T) {
 	r := &run{start: time.Now(), nodes: &testbed.Bed{}, history: &history.History{}, workers: []*testbed.Worker{{Name: "process 1"}},
 		hitWorkers: map[string]bool{}, faults: map[string]history.Fault{}, Config: Config{Notify: func(e Event) { said = append(said, e.Text) }}}
 	kill, now := testbed.Fault{Kind: testbed.Kill, Target: "client"}, time.Now()
-	r.inject(testbed.Injection{Fault: kill, Client: r.Find(kill).Name, Started: now, Over: now})
-	if w := r.Find(kill); w != nil || !r.keysLeft {
+	r.inject(testbed.Injection{Fault: kill, Client: r.findWorker(kill).Name, Started: now, Over: now})
+	if w := r.findWorker(kill); w != nil || !r.keysLeft {
 		t.Errorf("got client %v, and keys left: %t", w, r.keysLeft)
 	}
 	for _, i := range []testbed.Injection{{Nodes: []int{0}}, {Nodes: []int{1}, Error: "no such container"}, {Nodes: []int{1}, Error: "no such container", Over: now}} {
 		i.Started, i.Active = now, now
 		r.inject(i)
 	}
-	f := r.faults[fmt.Sprint(testbed.Fault{}, 0*ms, []int{1}, "")]
-	if got := strings.Join(said, "; "); len(r.faults) != 3 || got != ": node 1; no such container" || f.Down || state([]history.Fault{f}, 2, time.Hour).Name != "unclear" {
+	f := r.faults[fmt.Sprint(testbed.Fault{}, 0*ms, []int{1}, "", now.UnixNano())]
+	if got := strings.Join(said, "; "); len(r.faults) != 3 || got != ": node 1; no such container" || f.Down || state([]history.Fault{f}, 2, time.Hour, up).Name != "unclear" {
 		t.Errorf("got %d faults, the last %+v, and events %q", len(r.faults), f, got)
 	}
 }
@@ -192,7 +192,7 @@ func TestReadersAreKilledFirst(t *testing.T) {
 		r.holding = map[lease]history.Attempt{leaseOf(writer): writer, leaseOf(reader): reader}
 		var got []string
 		kill := testbed.Fault{Kind: testbed.Kill, Target: "holder"}
-		for w := r.Find(kill); w != nil; w = r.Find(kill) {
+		for w := r.findWorker(kill); w != nil; w = r.findWorker(kill) {
 			got = append(got, w.Name)
 		}
 		if want := []string{"reads", "writes"}; !slices.Equal(got, want) {

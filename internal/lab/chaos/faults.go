@@ -2,6 +2,7 @@ package chaos
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"maps"
 	"math/rand/v2"
@@ -17,9 +18,17 @@ import (
 
 // This file is how a run chooses the process that a fault hits, and records its faults.
 
-// Find returns the operator, or a process of clients: the one that the fault fits best. Workers of
+// Find implements [testbed.Clients] for the built-in clients.
+func (r *run) Find(_ context.Context, fault testbed.Fault) (testbed.Victim, string) {
+	if w := r.findWorker(fault); w != nil {
+		return w, w.Name
+	}
+	return nil, ""
+}
+
+// findWorker returns the operator, or a process of clients: the one that the fault fits best. Workers of
 // the first version cannot be slow.
-func (r *run) Find(fault testbed.Fault) *testbed.Worker {
+func (r *run) findWorker(fault testbed.Fault) *testbed.Worker {
 	if fault.Target == "operator" {
 		return r.operator.Load()
 	}
@@ -74,7 +83,12 @@ func (r *run) inject(i testbed.Injection) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if i.Started.IsZero() {
-		r.Notify(Event{At: r.now(), Text: i.Error}) // such as that no client held a lock
+		why := i.Error
+		if i.Fault.Target == "holder" {
+			r.missedHolders++
+			why = "no process was found holding a lock"
+		}
+		r.Notify(Event{At: r.now(), Text: fmt.Sprintf("skipped %s:%s: %s", i.Fault.Kind, i.Fault.Target, why)})
 		return
 	}
 	over := !i.Over.IsZero()
@@ -87,11 +101,13 @@ func (r *run) inject(i testbed.Injection) {
 			if r.Nodes.Layout != testbed.Independent { // clients lock while an old master rejoins
 				ended = i.Stopping
 			}
-			r.end = max(r.end, ended.Sub(r.start)+r.Duration-i.Until)
+			if !i.Paced { // waiting for recovery must not prolong the run
+				r.end = max(r.end, ended.Sub(r.start)+r.Duration-i.Until)
+			}
 		}
 	}
 	f := r.fault(i)
-	r.faults[fmt.Sprint(i.Fault, i.From, i.Nodes, i.Client)] = f
+	r.faults[fmt.Sprint(i.Fault, i.From, i.Nodes, i.Client, i.Started.UnixNano())] = f
 	if i.Fault.Kind == testbed.PlannedFailover && r.handover.waits {
 		i.Fault.Kind = testbed.Failover // For holders, it was a plain one.
 	}
@@ -118,9 +134,9 @@ func (r *run) inject(i testbed.Injection) {
 		if i.Until == i.From && !changes {
 			return // it was over at once
 		}
-		text = "over: " + text
+		text = "end of " + text
 	case i.Stopping.IsZero() && !i.Replaced.IsZero():
-		r.Notify(Event{At: r.now(), Text: fmt.Sprintf("%s: a new master after %s", Target(&f), report.Short(f.Failover))})
+		r.Notify(Event{At: r.now(), Text: fmt.Sprintf("%s: new master after %s", Target(&f), report.Short(f.Failover))})
 		return
 	case !i.Stopping.IsZero() || i.Error != "" || i.Active.IsZero() != changes:
 		return // a change of the nodes is told when it begins, all else when it is in effect
@@ -141,6 +157,9 @@ func (r *run) fault(i testbed.Injection) history.Fault {
 	switch {
 	case i.Fault.Kind == testbed.Nodes: // it takes a while, and is never undone
 		f.Active = f.Begin
+		return f
+	case i.Client != "" && len(r.Args) > 0: // the command's processes go by their IDs
+		_, _ = fmt.Sscanf(i.Client, "process %d", &f.Process)
 		return f
 	case i.Client != "":
 		// Process 0 is the operator.

@@ -39,6 +39,9 @@ type task struct {
 	Slowed bool
 	// Next is for an operator, who has no clients: the nodes that shall be the deployment's.
 	Next []string
+	// Janitor and Args select the helper processes in helper.go.
+	Janitor   bool     `json:",omitempty"`
+	Args, Env []string `json:",omitempty"`
 }
 
 // message is what a worker sends. One field is set.
@@ -70,6 +73,12 @@ func Work(pipe *testbed.Pipe) (err error) {
 	w := &worker{pipe: pipe}
 	if err := pipe.Receive(&w.task); err != nil {
 		return fmt.Errorf("receive the task: %w", err)
+	}
+	if w.Janitor {
+		return sweep(pipe)
+	}
+	if w.Args != nil {
+		return supervise(pipe, w.Args, w.Env)
 	}
 	if w.Next != nil {
 		return w.operate(context.Background())

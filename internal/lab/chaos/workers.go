@@ -17,6 +17,9 @@ import (
 func (r *run) task() task {
 	route := r.nodes.Route()
 	route.Addrs = r.addrs
+	if r.stored != nil {
+		route.Replicas = r.stored.Replicas
+	}
 	return task{Start: r.shared, Route: route, TTL: r.TTL, MaxTTL: r.MaxTTL, Deployment: r.Deployment, Plain: r.Plain,
 		Prefix: r.prefix, Seed: r.Seed}
 }
@@ -133,7 +136,7 @@ func (r *run) started(w *testbed.Worker) {
 	defer r.mu.Unlock()
 	delete(r.starting, w)
 	delete(r.hitWorkers, w.Name)
-	r.Notify(Event{At: r.now(), Text: w.Name + " runs again"})
+	r.Notify(Event{At: r.now(), Text: w.Name + " was restarted"})
 }
 
 func processName(number int) string { return fmt.Sprintf("process %d", number) }

@@ -34,6 +34,14 @@ type Block struct {
 	Text    string
 	Chart   Plot
 	Table   *Table
+	Log     []LogLine
+}
+
+// LogLine is a line of a program's output, or an event between such lines.
+type LogLine struct {
+	At    float64 // in seconds
+	Text  string
+	Event bool
 }
 
 // Table is rows under a head. The first column is text and the others are numbers.
@@ -53,7 +61,7 @@ var (
 	pageStyle string
 
 	pageTemplate = template.Must(template.New("page").Funcs(template.FuncMap{
-		"upper": strings.ToUpper,
+		"upper": strings.NewReplacer("pass", "PASS", "fail", "FAIL", "unknown", "INCONCLUSIVE").Replace,
 		"style": func() template.CSS { return template.CSS(pageStyle) },
 		"draw":  func(p Plot) *drawing { return p.draw(true) },
 		"svg":   func(d *drawing) template.HTML { return template.HTML(d.svg()) },

@@ -102,9 +102,8 @@ func linkAction(link *Link, fault memory.Fault, delay time.Duration) action {
 	}
 }
 
-// workerAction returns what a fault does to a worker. One that can be slow receives by how much, as
-// a time.Duration.
-func workerAction(w *Worker, f Fault) action {
+// victimAction returns what a fault does to a client process.
+func victimAction(w Victim, f Fault) action {
 	switch f.Kind {
 	case Kill:
 		return action{inject: func(context.Context) error { return w.Kill() }}

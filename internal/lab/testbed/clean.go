@@ -6,11 +6,14 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
 
 	"github.com/ory/dockertest/v3/docker"
+
+	"github.com/quorumlock/quorumlock/internal/parallel"
 )
 
 // label is on every container of ours. Its value is the machine's name and the directory of the
@@ -68,19 +71,7 @@ func abandonedContainer(c docker.APIContainers) bool {
 // Clean removes the containers and directories of crashed runs and returns how many. Start calls
 // it.
 func Clean(ctx context.Context) (removed int, err error) {
-	var list []docker.APIContainers
-	pool, noEngine := engine(ctx)
-	if noEngine == nil {
-		list, err = pool.Client.ListContainers(docker.ListContainersOptions{
-			All: true, Filters: map[string][]string{"label": {label}}, Context: ctx,
-		})
-	}
-	for _, c := range list {
-		if abandonedContainer(c) {
-			err = errors.Join(err, removeContainer(ctx, pool, c.ID))
-			removed++
-		}
-	}
+	removed, err = RemoveAbandonedContainers(ctx)
 	locks, _ := filepath.Glob(filepath.Join(os.TempDir(), "quorumlock-*", "lock"))
 	for _, name := range locks {
 		if dir := filepath.Dir(name); err == nil && abandoned(dir) {
@@ -92,4 +83,19 @@ func Clean(ctx context.Context) (removed int, err error) {
 		err = fmt.Errorf("remove what crashed runs left: %w", err)
 	}
 	return removed, err
+}
+
+// RemoveAbandonedContainers removes the containers of crashed runs and returns how many. It keeps
+// their directories, so a later call still recognizes a container that was being created.
+func RemoveAbandonedContainers(ctx context.Context) (removed int, err error) {
+	pool, noEngine := engine(ctx)
+	if noEngine != nil {
+		return 0, nil
+	}
+	list, err := pool.Client.ListContainers(docker.ListContainersOptions{
+		All: true, Filters: map[string][]string{"label": {label}}, Context: ctx,
+	})
+	list = slices.DeleteFunc(list, func(c docker.APIContainers) bool { return !abandonedContainer(c) })
+	errs := parallel.Map(list, func(c docker.APIContainers) error { return removeContainer(ctx, pool, c.ID) })
+	return len(list), errors.Join(append(errs, err)...)
 }

@@ -119,7 +119,7 @@ func (f Fault) check() error {
 	if err := f.checkValue(); err != nil {
 		return err
 	}
-	client := f.hitsClient()
+	client := f.HitsClient()
 	slowed := f.Kind == Slow && f.Target == "client"
 	stopped := f.Value == "" && (f.Kind == Pause || f.Kind == Kill)
 	lastsUntilRepeated := !f.instant() && (f.Length == 0 || f.Length >= f.Every)
@@ -205,15 +205,19 @@ func (f Fault) count(n int) (int, error) {
 	return count, nil
 }
 
-func (f Fault) hitsClient() bool {
+// HitsClient reports whether the fault hits a client process rather than nodes.
+func (f Fault) HitsClient() bool {
 	return f.Target == "client" || f.Target == "holder" || f.Target == "operator"
 }
 
 // instant reports whether there is nothing to undo: a client that was killed stays dead, and a list
 // of nodes stays, as does a new master.
 func (f Fault) instant() bool {
-	return slices.Contains([]FaultKind{Flush, Nodes, Failover, PlannedFailover}, f.Kind) || (f.Kind == Kill && f.hitsClient())
+	return slices.Contains([]FaultKind{Flush, Nodes, Failover, PlannedFailover}, f.Kind) || (f.Kind == Kill && f.HitsClient())
 }
+
+// OpenEnded reports whether the fault lasts until the end of the run.
+func (f Fault) OpenEnded() bool { return f.Length == 0 && !f.instant() }
 
 func (f Fault) needsReplicas() bool {
 	return slices.Contains([]FaultKind{KillReplica, Failover, Isolate, Move}, f.Kind)
@@ -226,13 +230,13 @@ func (f Fault) replacesMaster() bool {
 
 // hitsMachine reports whether the fault reaches all servers on the machine of a master.
 func (f Fault) hitsMachine() bool {
-	return !f.hitsClient() && slices.Contains([]FaultKind{Kill, Pause, Isolate}, f.Kind)
+	return !f.HitsClient() && slices.Contains([]FaultKind{Kill, Pause, Isolate}, f.Kind)
 }
 
 // part names the part of a node that a fault changes; "" if it hits a client. Faults of different
 // parts can coincide.
 func (f Fault) part() string {
-	if f.hitsClient() {
+	if f.HitsClient() {
 		return ""
 	}
 	switch f.Kind {

@@ -273,9 +273,10 @@ func TestWorker(t *testing.T) {
 // client is the only one.
 type client struct{ *Worker }
 
-func (c client) Find(Fault) *Worker                { return c.Worker }
-func (client) Change(context.Context, []int) error { return nil }
-func (client) FailOver(context.Context) error      { return nil }
+func (c client) Find(context.Context, Fault) (Victim, string) { return c.Worker, c.Name }
+func (client) Ready(context.Context)                          {}
+func (client) Change(context.Context, []int) error            { return nil }
+func (client) FailOver(context.Context) error                 { return nil }
 
 // A fault stops a client for a while, or kills it.
 func TestFaultsOfClients(t *testing.T) {

@@ -20,6 +20,8 @@ type Injection struct {
 	Nodes []int         `json:"nodes,omitempty"` // counted from 0; empty: a client
 	From  time.Duration `json:"from"`            // planned, since the beginning of Inject
 	Until time.Duration `json:"until"`
+	// Paced delays a fault of nodes until those planned before it are over, and [Clients.Ready] returns.
+	Paced bool `json:"-"`
 
 	Client string `json:"client,omitempty"` // name of the worker that was hit
 	// When injecting began, the fault took effect, undoing began, and undoing ended. Zero: that
@@ -47,17 +49,32 @@ func (i Injection) conflicts(with Injection) bool {
 
 // Clients are the processes that use the nodes.
 type Clients interface {
-	// Find returns one that a fault can hit now; nil if there is none.
-	Find(fault Fault) *Worker
+	// Find returns a process that the fault can hit now, and its name. It returns nil if there is
+	// none. The fault is always applied to the process that Find returns.
+	Find(ctx context.Context, fault Fault) (v Victim, name string)
+	// Ready blocks until the next fault may hit nodes, or ctx is done.
+	Ready(ctx context.Context)
 	// Change makes these the deployment's nodes, until ctx ends.
 	Change(ctx context.Context, nodes []int) error
 	// FailOver carries out a planned failover of the Sentinels' master.
 	FailOver(ctx context.Context) error
 }
 
+// Victim is a client process that a fault hits, such as a [Worker].
+type Victim interface {
+	Kill() error
+	Suspend() error
+	Resume() error
+	// Send tells the process, as a time.Duration, how much to delay its round trips.
+	Send(delay any) error
+}
+
+// ErrNoVictim means that a fault was skipped because no client process qualified for it.
+var ErrNoVictim = errors.New("no process qualified")
+
 // Inject carries out a plan and returns when all its faults are over. When ctx ends, it undoes what
 // is there and begins nothing more. It calls notify at each change of an injection, one call at a
-// time. clients may be nil if no fault hits a client or is of the kinds Nodes or PlannedFailover.
+// time. clients may be nil if no fault hits a client, is paced, or is of the kinds Nodes or PlannedFailover.
 // The error joins those of the injections.
 func (b *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, notify func(Injection)) error {
 	run := &injector{bed: b, plan: plan, clients: clients, notify: notify, began: time.Now()}
@@ -96,9 +113,14 @@ func (r *injector) play(ctx context.Context, number int) (err error) {
 	}
 	for earlier := range number { // one that takes longer than planned
 		sharesServers := r.bed.spec.entangled() && r.plan[earlier].Fault.part() == "server" && i.Fault.part() == "server"
-		if sharesServers || r.plan[earlier].conflicts(i) {
+		// Faults that were planned one after the other must not overlap because one is late.
+		precedes := len(i.Nodes) > 0 && len(r.plan[earlier].Nodes) > 0 && r.plan[earlier].Until <= i.From
+		if sharesServers || r.plan[earlier].conflicts(i) || i.Paced && precedes {
 			<-r.over[earlier]
 		}
+	}
+	if i.Paced && len(i.Nodes) > 0 {
+		r.clients.Ready(ctx)
 	}
 	if ctx.Err() != nil {
 		return nil
@@ -226,14 +248,13 @@ func (r *injector) actions(ctx context.Context, i *Injection) (all []action, err
 	if len(all) > 0 {
 		return all, nil
 	}
-	var w *Worker
+	var victim Victim
 	late := poll(ctx, 2*time.Second, func() bool {
-		w = r.clients.Find(i.Fault)
-		return w != nil
+		victim, i.Client = r.clients.Find(ctx, i.Fault)
+		return victim != nil
 	})
 	if late != nil {
-		return nil, errors.New("there was no such client")
+		return nil, ErrNoVictim
 	}
-	i.Client = w.Name
-	return []action{workerAction(w, i.Fault)}, nil
+	return []action{victimAction(victim, i.Fault)}, nil
 }

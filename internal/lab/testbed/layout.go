@@ -81,7 +81,7 @@ func (s Spec) checkLayout() error {
 // supports returns why nodes of this layout cannot have a fault, or nil.
 func (l Layout) supports(f Fault) error {
 	switch {
-	case f.hitsClient():
+	case f.HitsClient():
 		return nil
 	case f.Kind == Move && l != Cluster:
 		return fmt.Errorf("%w: %s takes a cluster that was started for this run", ErrUnsupported, f.Kind)
@@ -113,8 +113,8 @@ type builder struct {
 // startLayout starts the servers of a layout with replicas, and returns when each node could fail
 // over.
 func (b *Bed) startLayout(ctx context.Context, spec Spec, newBackend newBackend) (err error) {
-	if spec.isolates() {
-		b.network = newNetwork()
+	if spec.isolates() || spec.Tap != nil {
+		b.network = newNetwork(spec)
 	}
 	build := builder{bed: b, spec: spec, newBackend: newBackend}
 	start := build.sentinelGroup
@@ -214,7 +214,11 @@ func (s *Server) announcement() string {
 	if s.isSentinel {
 		announce = "sentinel announce"
 	}
-	return fmt.Sprintf("bind-source-addr %s\n%s-ip 127.0.0.1\n%[2]s-port %d\n", s.machine, announce, s.port)
+	lines := fmt.Sprintf("%s-ip 127.0.0.1\n%[1]s-port %d\n", announce, s.port)
+	if s.network.hasMachines {
+		lines += "bind-source-addr " + s.machine + "\n"
+	}
+	return lines
 }
 
 // url returns what a user dials to ask the authorities for the masters.

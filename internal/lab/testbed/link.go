@@ -21,6 +21,7 @@ type Link struct {
 	node       string // the address of the node
 	dial       func(ctx context.Context, network, addr string) (net.Conn, error)
 	conditions memory.Link
+	tap        *Tap // may be nil
 
 	mu       sync.Mutex   // guards the fields below
 	fault    memory.Fault // while the node runs
@@ -29,16 +30,16 @@ type Link struct {
 	working  sync.WaitGroup
 }
 
-// putProxy makes clients reach the node through a proxy.
-func (n *Node) putProxy() error {
+// putProxy makes clients reach the node through a proxy. tap may be nil.
+func (n *Node) putProxy(tap *Tap) error {
 	if n.options.TLSConfig != nil || n.options.Network == "unix" {
-		return fmt.Errorf("%w: it takes plain TCP", ErrUnsupported)
+		return fmt.Errorf("%w: a proxy requires plain TCP, without TLS", ErrUnsupported)
 	}
 	port, err := FreePort()
 	if err != nil {
 		return err
 	}
-	n.Link = &Link{addr: localAddr(port), node: n.addr, dial: n.options.Dialer}
+	n.Link = &Link{addr: localAddr(port), node: n.addr, tap: tap, dial: n.options.Dialer}
 	if n.Link.dial == nil {
 		n.Link.dial = (&net.Dialer{Timeout: 5 * time.Second}).DialContext
 	}
@@ -101,7 +102,7 @@ func (l *Link) change(do func()) error {
 				return err
 			}
 			l.listener = listener
-			l.working.Go(func() { _ = l.conditions.Relay(listener, l.dial, l.node) })
+			l.working.Go(func() { _ = l.conditions.Relay(l.tap.listen(listener), l.dial, l.node) })
 			return nil
 		})
 	}

@@ -17,14 +17,18 @@ type network struct {
 	ctx     context.Context // ends when the network is closed
 	stop    context.CancelFunc
 	working sync.WaitGroup
+	tap     *Tap // may be nil
+	// hasMachines says that each server connects from the address of its machine. Only isolation
+	// needs that, and only Linux has enough loopback addresses.
+	hasMachines bool
 
 	mu       sync.Mutex
 	changed  *sync.Cond      // signals changes of isolated
 	isolated map[string]bool // by the machine's address; guarded by mu
 }
 
-func newNetwork() *network {
-	n := &network{isolated: map[string]bool{}}
+func newNetwork(spec Spec) *network {
+	n := &network{tap: spec.Tap, hasMachines: spec.isolates(), isolated: map[string]bool{}}
 	n.ctx, n.stop = context.WithCancel(context.Background())
 	n.changed = sync.NewCond(&n.mu)
 	return n
@@ -49,6 +53,7 @@ func (n *network) expose(machine string, port int) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+	listener = n.tap.listen(listener)
 	context.AfterFunc(n.ctx, func() { _ = listener.Close() })
 	n.working.Go(func() {
 		defer listener.Close() // before close returns

@@ -53,7 +53,7 @@ func schedule(faults []Fault, length time.Duration) ([]Injection, error) {
 		}
 		for from := f.Start; from < length; from += cmp.Or(f.Every, length) {
 			i := Injection{Fault: f, From: from, Until: from + f.Length}
-			if f.Length == 0 && !f.instant() {
+			if f.OpenEnded() {
 				i.Until = length
 			}
 			if from > f.Start && i.Until > length {
@@ -70,13 +70,13 @@ func schedule(faults []Fault, length time.Duration) ([]Injection, error) {
 // injections that have theirs.
 func (b *Bed) choose(i *Injection, configured []int, random *rand.Rand, earlier []Injection) error {
 	f := i.Fault
-	if f.hitsClient() {
+	if f.HitsClient() {
 		return nil
 	}
 	if err := b.spec.Layout.supports(f); err != nil {
 		return err
 	}
-	if f.Kind == Isolate && b.network == nil {
+	if f.Kind == Isolate && !b.spec.isolates() {
 		return fmt.Errorf("%w: %s needs proxies between the servers", ErrUnsupported, f.Kind)
 	}
 	count, err := f.count(len(configured))
@@ -138,10 +138,10 @@ func (n *Node) supports(f Fault) error {
 	}
 	if user, ok := n.backend.(*commands); ok {
 		if f.Kind == Pause {
-			return fmt.Errorf("%w: to pause it takes redlock chaos with --docker-label", ErrUnsupported)
+			return fmt.Errorf("%w: pausing it requires redlock chaos with --docker-label", ErrUnsupported)
 		}
 		if user.nodes.KillCommand == "" || user.nodes.StartCommand == "" {
-			return fmt.Errorf("%w: to kill it takes redlock chaos with --docker-label, or with --kill-cmd and --start-cmd", ErrUnsupported)
+			return fmt.Errorf("%w: killing it requires redlock chaos with --docker-label, or with --kill-cmd and --start-cmd", ErrUnsupported)
 		}
 	}
 	return nil

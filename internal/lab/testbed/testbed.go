@@ -49,6 +49,8 @@ type Spec struct {
 	// Proxied puts a proxy in front of each node, so that its Link can be broken. Embedded nodes
 	// always have one.
 	Proxied bool
+	// Tap, if not nil, watches what clients send. It puts a proxy in front of every server.
+	Tap *Tap
 	// Clocks gives each node a clock that can be set: Process nodes on Linux, with a C compiler.
 	Clocks bool
 	Faults []Fault // sets Proxied and Clocks, and raises Nodes, when one of these faults needs that
@@ -60,6 +62,7 @@ type Spec struct {
 
 // forFaults returns the spec with all that its faults need.
 func (s Spec) forFaults() Spec {
+	s.Proxied = s.Proxied || s.Tap != nil
 	for _, f := range s.Faults {
 		s.Proxied = s.Proxied || f.part() == "link"
 		s.Clocks = s.Clocks || f.part() == "clock"

@@ -1,0 +1,47 @@
+// Counter is a small service that increments a number in a file while it holds a lock. It loses
+// updates when a holder is paused, unless -fencing makes the storage check fencing tokens.
+// See docs/chaos.md.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"log"
+	"time"
+
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+func main() {
+	path := flag.String("file", "counter", "file that stores the counter")
+	fencing := flag.Bool("fencing", false, "make the storage reject stale fencing tokens")
+	length := flag.Duration("for", 10*time.Second, "how long to run")
+	flag.Parse()
+	locker, err := redlock.DialEnv(redlock.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer locker.Close()
+	counter := storage{path: *path, fencing: *fencing}
+	ctx, cancel := context.WithTimeout(context.Background(), *length)
+	defer cancel()
+	for ctx.Err() == nil {
+		err := locker.Do(ctx, "counter", func(_ context.Context, lease *redlock.Lease) error {
+			n, err := counter.read(lease.Fence())
+			if err != nil {
+				return err
+			}
+			time.Sleep(500 * time.Millisecond) // the work, during which the lease may expire
+			if err := counter.write(lease.Fence(), n+1); err != nil {
+				return err
+			}
+			fmt.Println("wrote", n+1)
+			return nil
+		})
+		if err != nil && !errors.Is(err, context.DeadlineExceeded) {
+			log.Print(err)
+		}
+	}
+}

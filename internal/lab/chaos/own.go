@@ -1,0 +1,54 @@
+package chaos
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/quorumlock/quorumlock/internal/inspect"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file prepares a run on the user's own nodes, which other clients may depend on.
+
+func (r *run) onOwnNodes() bool { return len(r.Existing.Addrs) > 0 }
+
+// readSettings replaces MaxTTL and Deployment with what the nodes store, if they store anything.
+func (r *run) readSettings(ctx context.Context) error {
+	d, err := inspect.Open(r.Existing.Addrs, redlock.Config{})
+	if err != nil {
+		return err
+	}
+	defer d.Close()
+	stored, used := d.StoredSettings(ctx)
+	if !used {
+		return nil
+	}
+	if r.Deployment != "" && r.Deployment != stored.Deployment {
+		return fmt.Errorf("these nodes belong to the deployment %q, not %q", stored.Deployment, r.Deployment)
+	}
+	r.MaxTTL, r.Deployment, r.stored = stored.MaxTTL, stored.Deployment, &stored
+	return nil
+}
+
+// awaitAllNodes returns once every node grants locks. If one does not before ctx is done, a fault of
+// a minority could take the majority down, so the run must not start.
+func (r *run) awaitAllNodes(ctx context.Context, locker *redlock.Locker) (why error) {
+	for {
+		health, _ := locker.Check(ctx)
+		if health.Granting() == len(health.Nodes) && ctx.Err() == nil {
+			return nil
+		}
+		for _, n := range health.Nodes {
+			if n.Err != nil && (why == nil || ctx.Err() == nil) {
+				why = fmt.Errorf("refusing to inject faults while %s grants no locks: %w", n.Addr, n.Err)
+			}
+		}
+		if err := testbed.Sleep(ctx, checkInterval); err != nil {
+			if why == nil {
+				return err
+			}
+			return why
+		}
+	}
+}

@@ -33,7 +33,7 @@ func main() {
 			if err != nil {
 				return err
 			}
-			time.Sleep(500 * time.Millisecond) // the work, during which the lease may expire
+			time.Sleep(time.Second) // the work, during which the lease may expire
 			if err := counter.write(lease.Fence(), n+1); err != nil {
 				return err
 			}

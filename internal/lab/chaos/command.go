@@ -43,8 +43,9 @@ const (
 type commandRun struct {
 	*run
 	supervisor *helper
-	result     Tested     // Output and Lines are guarded by mu
-	finding    sync.Mutex // held while Find runs
+	result     Tested         // Output and Lines are guarded by mu
+	finding    sync.Mutex     // held while Find runs
+	processes  map[string]int // process IDs by client; guarded by finding
 }
 
 func (r *run) runCommand(ctx context.Context) (_ *Report, err error) {

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"syscall"
+	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
@@ -19,6 +20,22 @@ import (
 func (c *commandRun) Find(ctx context.Context, _ testbed.Fault) (testbed.Victim, string) {
 	c.finding.Lock()
 	defer c.finding.Unlock()
+	// The first attempts may be too slow to catch a holder, but they fill the cache of processOf.
+	for deadline := time.Now().Add(searchTime); time.Now().Before(deadline); {
+		if victim, name := c.stopHolder(ctx); victim != nil {
+			return victim, name
+		}
+		if testbed.Sleep(ctx, 10*time.Millisecond) != nil {
+			break
+		}
+	}
+	return nil, ""
+}
+
+// searchTime is how long a fault waits for one of the command's processes to hold a lock.
+const searchTime = 5 * time.Second
+
+func (c *commandRun) stopHolder(ctx context.Context) (testbed.Victim, string) {
 	locks := c.nodes.Locks(ctx)
 	rand.Shuffle(len(locks), func(i, j int) { locks[i], locks[j] = locks[j], locks[i] })
 	for _, lock := range locks {
@@ -46,10 +63,23 @@ func (c *commandRun) Find(ctx context.Context, _ testbed.Fault) (testbed.Victim,
 	return nil, ""
 }
 
-// processOf returns the descendant that owns a lock, or 0.
+// processOf returns the descendant that owns a lock, or 0. Results are cached, because reading the
+// kernel's table of connections can take longer than a lock is held.
 func (c *commandRun) processOf(lock testbed.Lock) int {
-	for _, conn := range c.Nodes.Tap.Connections(lock.Owner) {
+	client := testbed.ClientOf(lock.Owner)
+	connections := c.Nodes.Tap.Connections(lock.Owner)
+	if len(connections) == 0 { // it has exited, and its process ID may have been reused
+		return 0
+	}
+	if pid := c.processes[client]; pid != 0 {
+		return pid
+	}
+	if c.processes == nil || len(c.processes) > 1000 {
+		c.processes = map[string]int{}
+	}
+	for _, conn := range connections {
 		if pid := connectedBy(conn, descendants(c.supervisor.cmd.Process.Pid)); pid != 0 {
+			c.processes[client] = pid
 			return pid
 		}
 	}
@@ -60,7 +90,7 @@ func (c *commandRun) processOf(lock testbed.Lock) int {
 // lease.
 func (c *commandRun) stillHolds(ctx context.Context, lock testbed.Lock) bool {
 	for _, now := range c.nodes.Locks(ctx) {
-		if now.Key == lock.Key && testbed.SameClient(now.Owner, lock.Owner) {
+		if now.Key == lock.Key && testbed.ClientOf(now.Owner) == testbed.ClientOf(lock.Owner) {
 			return true
 		}
 	}

@@ -56,10 +56,8 @@ func (t *Tap) Connections(owner string) (found []Connection) {
 // from another library has no such ID and stands for itself. The result is empty for a non-owner.
 func identityOf(v protocol.Value) string { return cmp.Or(v.Process(), v.OwnerID()) }
 
-// SameClient reports whether two lock owners were created by the same client.
-func SameClient(a, b string) bool {
-	return identityOf(protocol.Value(a)) == identityOf(protocol.Value(b))
-}
+// ClientOf identifies the client that created a lock owner.
+func ClientOf(owner string) string { return identityOf(protocol.Value(owner)) }
 
 func addrPort(addr net.Addr) netip.AddrPort {
 	parsed, _ := netip.ParseAddrPort(addr.String()) // proxies listen on TCP

@@ -88,6 +88,7 @@ func TestRun(t *testing.T) {
 			switch {
 			case p.Outcome != history.Fail:
 			case late && try < 3: // on a busy machine
+				t.Logf("%s failed: trying again", p.Name)
 				again = true
 			default:
 				t.Errorf("try %d: %+v", try, p)

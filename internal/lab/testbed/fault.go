@@ -1,7 +1,6 @@
 package testbed
 
 import (
-	_ "embed"
 	"errors"
 	"fmt"
 	"slices"
@@ -37,12 +36,6 @@ const (
 
 // FaultForm is how a fault is written, for errors.
 const FaultForm = "KIND:TARGET[:VALUE]@START[+LENGTH][/EVERY], such as kill:2@5s+3s"
-
-//go:embed fault.txt
-var faultHelp string
-
-// FaultHelp explains FaultForm, for --help.
-var FaultHelp = strings.TrimSuffix(faultHelp, "\n")
 
 // Fault is one thing that goes wrong, once or repeatedly.
 type Fault struct {

@@ -40,6 +40,10 @@ func Work(pipe *testbed.Pipe) error {
 	if _, err := check(ctx, locker); err != nil {
 		return err
 	}
+	// On distant nodes, connecting and loading the scripts can take longer than the warm-up.
+	if lease, err := locker.TryLock(ctx, fmt.Sprintf("%sconnect/%d", t.Prefix, t.Process)); err == nil {
+		_ = lease.Unlock(ctx) // The measurement reports any trouble.
+	}
 	if m.leases, err = t.hold(ctx, locker); err != nil {
 		return err
 	}

@@ -149,7 +149,11 @@ func (s *site) rollOut(procedure string, servers []*machine) {
 	s.follow(restartPods,
 		func(st *step) {
 			st.says("/etc/redlock/before-stop")
-			script = s.commandsOf(procedure, 1) + s.commandsOf(procedure, 2)
+			st.typed = true
+			script = strings.NewReplacer("/proc/1/fd/1", "/dev/stdout", "$HOSTNAME.SERVICE", "10.0.0.1").Replace(st.commands)
+			if procedure == restartCluster {
+				script = s.commandsOf(procedure, 1) + s.commandsOf(procedure, 2)
+			}
 		},
 		func(st *step) {
 			st.typed = true

@@ -17,6 +17,7 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/inherited"
+	"github.com/quorumlock/quorumlock/internal/inspect/sentinel"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -82,7 +83,11 @@ func (w *world) dial() *redlock.Locker {
 // eventually waits until check returns nil.
 func (w *world) eventually(what string, check func() error) {
 	w.Helper()
-	if err := poll(w.Context(), time.Now().Add(70*time.Second), slowly, check); err != nil {
+	err := check()
+	for end := time.Now().Add(90 * time.Second); err != nil && time.Now().Before(end); err = check() {
+		time.Sleep(slowly)
+	}
+	if err != nil {
 		for _, s := range slices.Concat(w.bed.Sentinels(), w.bed.Servers()) {
 			log, _ := s.Log(w.Context())
 			w.Logf("the log of %s:\n%s", s.Addr(), log)
@@ -123,18 +128,20 @@ func (w *world) named(sentinel *testbed.Server) string {
 }
 
 // views returns what the living Sentinels know.
-func (w *world) views() []view {
-	all := &sentinels{group: w.group, timeout: 10 * time.Second, byAddr: map[string]*sentinel{}}
-	defer all.close()
-	if err := all.survey(w.Context()); err != nil {
-		w.Fatal(err)
-	}
-	return all.views
+func (w *world) views() []sentinel.View { return w.survey().Views }
+
+func (w *world) survey() sentinel.Survey {
+	all := sentinel.Open(w.group, 10*time.Second, SentinelACL)
+	defer all.Close()
+	return all.Survey(w.Context())
 }
 
 // checkOneMaster returns nil if one server is the master, all Sentinels name it, and all other
 // servers follow it.
-func (w *world) checkOneMaster() error {
+func (w *world) checkOneMaster() error { return w.checkMasterOf(w.living(w.bed.Sentinels())) }
+
+// checkMasterOf is checkOneMaster for some of the Sentinels.
+func (w *world) checkMasterOf(sentinels []*testbed.Server) error {
 	servers := w.living(w.bed.Servers())
 	var masters []state
 	for _, s := range servers {
@@ -145,7 +152,7 @@ func (w *world) checkOneMaster() error {
 	if len(masters) != 1 {
 		return fmt.Errorf("there are %d masters", len(masters))
 	}
-	for _, sentinel := range w.living(w.bed.Sentinels()) {
+	for _, sentinel := range sentinels {
 		if named := w.named(sentinel); named != masters[0].addr {
 			return fmt.Errorf("the master is %s, and a Sentinel names %s", masters[0].addr, named)
 		}

@@ -69,6 +69,12 @@ func (s Survey) CheckAtRest() error {
 	return nil
 }
 
+// Disputes reports whether a Sentinel names a master other than addr. A Sentinel that leads a failover
+// does not count, because it reports the old master until it has reconfigured all replicas.
+func (s Survey) Disputes(addr string) bool {
+	return slices.ContainsFunc(s.Views, func(v View) bool { return !v.Master.Has("failover_in_progress") && v.Master.Addr() != addr })
+}
+
 // CheckElection returns an error unless every Sentinel could win an election and then promote a
 // replica. It counts votes as SENTINEL CKQUORUM does, which a client's user may not run. While a Sentinel is
 // down, the others also need that many votes to spare.

@@ -24,3 +24,16 @@ func TestCheckElection(t *testing.T) {
 		}
 	}
 }
+
+// A leader that is still reconfiguring replicas reports the old master, but does not dispute the new one.
+func TestDisputes(t *testing.T) {
+	for _, c := range []struct {
+		port, flags string
+		want        bool
+	}{{"2", "master", false}, {"1", "master,failover_in_progress", false}, {"1", "master", true}} {
+		v := View{View: access.View{Master: access.Instance{"ip": "a", "port": c.port, "flags": c.flags}}}
+		if got := (Survey{Views: []View{v}}).Disputes("a:2"); got != c.want {
+			t.Errorf("%+v: got %v", c, got)
+		}
+	}
+}

@@ -93,6 +93,7 @@ func (s *site) restartMachine(server *machine) {
 			s.wantNotReady(server, "refused")
 			other := without(s.servers(), pod)[0]
 			s.wantNotReady(other, "1 of its 2 replicas")
+			s.wantOnlyBrokenCanStop(restartGroup, server, other)
 			boot(server)
 			s.exits(0, "until redlock status --ready "+other.addr()+" | grep -q Sentinel; do sleep 0.2; done")
 			s.wantOutput(s.exits(0, "redlock doctor"), "the Sentinel ")
@@ -112,7 +113,9 @@ func (s *site) restartServer(server *machine) {
 		func(*step) {
 			shutDown(server)
 			s.wantNotReady(server, "refused")
-			s.wantNotReady(without(s.servers(), s.podOf(server))[0], "not ready")
+			other := without(s.servers(), s.podOf(server))[0]
+			s.wantNotReady(other, "not ready")
+			s.wantOnlyBrokenCanStop(restartCluster, server, other)
 			boot(server)
 		},
 		typed,
@@ -127,6 +130,14 @@ func (s *site) restartServer(server *machine) {
 func (s *site) wantNotReady(server *machine, why string) {
 	s.t.Helper()
 	s.wantOutput(s.exits(1, "redlock status --ready "+server.addr()), why)
+}
+
+// wantOnlyBrokenCanStop checks that the step before a restart lets a broken server go, and that a
+// healthy one has to keep running in the meantime.
+func (s *site) wantOnlyBrokenCanStop(procedure string, broken, healthy *machine) {
+	s.t.Helper()
+	s.wantOutput(s.exits(0, s.commandsOf(procedure, 1)+s.commandsOf(procedure, 2), broken.as()...), "may be stopped now")
+	s.wantOutput(s.exits(1, "redlock status --can-stop "+healthy.addr()), "must keep running")
 }
 
 // commandsOf returns the commands of a step of a procedure, counted from 1.

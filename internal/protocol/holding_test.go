@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/quorumlock/quorumlock/quorum"
 )
@@ -17,6 +18,8 @@ func TestWhoHolds(t *testing.T) {
 		"t - - t t":   "t decided",
 		"t - ?":       "t possible",
 		"t x -":       "t decided",
+		"t x - x":     "x decided",
+		"x t t":       "t held decided",
 		"- - ?":       "- decided",
 		"- ? ?":       "-",
 	} {
@@ -40,6 +43,50 @@ func TestWhoHolds(t *testing.T) {
 		}
 		if got != want {
 			t.Errorf("%s: got %q, want %q", nodes, got, want)
+		}
+	}
+}
+
+// Left is how long a majority keeps the value or, without a majority, how long all its nodes do.
+func TestHoldingLeft(t *testing.T) {
+	for _, c := range []struct {
+		left []time.Duration // of the first nodes of five
+		want time.Duration
+	}{
+		{[]time.Duration{5, 1, 4, 2, 3}, 3},
+		{[]time.Duration{1, 9, 9, 9}, 9},
+		{[]time.Duration{7, 2, 9}, 2},
+		{[]time.Duration{4, 8}, 4},
+	} {
+		replies := make([]Reply, 5)
+		for node, left := range c.left {
+			replies[node] = Reply{Value: ours, Left: left}
+		}
+		if got := WhoHolds(quorum.Majority(5), replies, quorum.All(5)).Left; got != c.want {
+			t.Errorf("%v: got %v, want %v", c.left, got, c.want)
+		}
+	}
+}
+
+// The details come from the first node that knows the most, and the fence is the largest one.
+func TestHoldingDetails(t *testing.T) {
+	reader := Value(ReaderID(string(writer)))
+	for name, c := range map[string]struct {
+		replies []Reply
+		want    Reply
+	}{
+		"a node lacks the name": {
+			[]Reply{{Value: writer, Fence: 9}, {Value: writer, Name: "web-1", Fence: 7}, {Value: writer}},
+			Reply{Value: writer, Name: "web-1", Fence: 9},
+		},
+		"a node lacks a reader": {
+			[]Reply{{Value: reader, Name: "r", Readers: 1}, {Value: AllReaders, Name: "r, s", Readers: 2}, {Value: reader, Name: "r", Readers: 1}},
+			Reply{Value: AllReaders, Name: "r, s", Readers: 2},
+		},
+	} {
+		h := WhoHolds(quorum.Majority(3), c.replies, quorum.All(3))
+		if h.Reply != c.want || h.Nodes != quorum.All(3) {
+			t.Errorf("%s: got %+v on nodes %v, want %+v on all nodes", name, h.Reply, h.Nodes, c.want)
 		}
 	}
 }

@@ -1,8 +1,8 @@
-// Package quorum decides by majority: how many of n nodes must say yes, and what the votes so far
-// decide.
+// Package quorum implements majority voting. It computes how many nodes must vote yes, and whether
+// the votes received so far decide the outcome.
 //
-// It is pure: it knows nothing of locks or Redis, reads no clock and starts no goroutine. Its types
-// are values, and not safe for concurrent use.
+// The package knows nothing about locks or Redis. It reads no clock, starts no goroutines and never
+// blocks. Its types are plain values, with no synchronization of their own.
 package quorum
 
 import (
@@ -13,18 +13,19 @@ import (
 	"strings"
 )
 
-// MaxNodes is the largest number of nodes that a [Rule] can be about: a [Set] has one bit for each.
+// MaxNodes is the maximum number of nodes in a [Rule]. A [Set] has one bit for each.
 const MaxNodes = 64
 
-// Rule says which nodes must say yes: more than half of a set of nodes, or of each of two sets.
-// Make one with [Majority] or [Majorities]; the zero Rule has no nodes and is always Lost.
+// A Rule specifies which nodes must vote yes: a majority of one set of nodes, or of each of two
+// sets. Create one with [Majority] or [Majorities]. The zero Rule has no nodes, and every vote
+// under it is [Lost].
 type Rule struct{ first, second Set }
 
-// Majority returns the rule that more than half of n nodes must say yes: n/2 + 1. Any two
-// majorities share a node, so two clients cannot both have one.
+// Majority returns the rule that requires yes votes from n/2 + 1 of n nodes. Any two majorities
+// overlap, so two clients cannot both win. Majority panics if n is not in [1, MaxNodes].
 //
-// An even n is allowed and buys nothing: 4 nodes need 3 votes, so they survive one failure, as 3
-// nodes do. Majority panics when n is not in [1, MaxNodes].
+// An even n is allowed but adds no fault tolerance: 4 nodes need 3 votes, so they survive one
+// failure, as 3 nodes do.
 func Majority(n int) Rule {
 	if n < 1 || n > MaxNodes {
 		panic(fmt.Sprintf("quorum: a majority of %d nodes; want 1 to %d", n, MaxNodes))
@@ -32,19 +33,18 @@ func Majority(n int) Rule {
 	return Rule{first: All(n)}
 }
 
-// Majorities returns the rule that more than half of the nodes in first and more than half of those
-// in second must say yes. It is for the time in which second replaces first: whoever wins has a
-// majority of each set, so that nobody else can win by one of them alone. An empty second set has
-// no say.
+// Majorities returns the rule that requires a majority of first and a majority of second. Use it
+// while second is replacing first: because the winner has a majority of both sets, nobody else can
+// win with either set alone. If second is empty, it is ignored.
 func Majorities(first, second Set) Rule { return Rule{first, second} }
 
-// Members returns the nodes that the rule is about.
+// Members returns the set of nodes that vote under r.
 func (r Rule) Members() Set { return r.first | r.second }
 
-// Nodes returns the number of nodes that the rule is about.
+// Nodes returns the number of nodes that vote under r.
 func (r Rule) Nodes() int { return r.Members().Len() }
 
-// Need returns how many must say yes, at least.
+// Need returns the minimum number of yes votes that can satisfy r.
 func (r Rule) Need() int {
 	need, other := r.first.Len()/2+1, r.second.Len()/2+1
 	if r.second == 0 {
@@ -54,16 +54,15 @@ func (r Rule) Need() int {
 	return need + other - min(need, other, (r.first&r.second).Len())
 }
 
-// Won reports whether the nodes in yes are enough.
+// Won reports whether the votes in yes satisfy r.
 func (r Rule) Won(yes Set) bool {
 	wonFirst := 2*(yes&r.first).Len() > r.first.Len()
 	wonSecond := r.second == 0 || 2*(yes&r.second).Len() > r.second.Len()
 	return wonFirst && wonSecond
 }
 
-// Vote returns what yes and no votes decide, at the earliest moment at which the outcome is fixed:
-// Won at the vote that makes the majority, Lost as soon as the nodes that are left cannot make it
-// any more.
+// Vote returns the outcome of the votes cast so far. It returns [Won] as soon as the yes votes
+// satisfy r, [Lost] as soon as the remaining nodes can no longer do so, and [Pending] otherwise.
 func (r Rule) Vote(yes, no Set) Decision {
 	switch {
 	case r.Won(yes):
@@ -75,8 +74,8 @@ func (r Rule) Vote(yes, no Set) Decision {
 	}
 }
 
-// Decide is [Rule.Vote] for a rule about one set of nodes, where it does not matter which of them
-// have voted.
+// Decide is like [Rule.Vote], but takes vote counts. It is valid only for a rule with a single set
+// of nodes, where it does not matter which nodes voted.
 func (r Rule) Decide(yes, no int) Decision {
 	need := r.Need()
 	switch {
@@ -89,8 +88,8 @@ func (r Rule) Decide(yes, no int) Decision {
 	}
 }
 
-// Least returns the smallest value v for which enough nodes have a value of at most v, or the zero
-// value if there is none. The index in values is the node.
+// Least returns the smallest value v such that the nodes whose values are at most v satisfy r, or
+// the zero value if there is no such v. The values are indexed by node.
 func Least[T cmp.Ordered](r Rule, values []T) (least T) {
 	found := false
 	for _, v := range values {
@@ -110,17 +109,17 @@ func Least[T cmp.Ordered](r Rule, values []T) (least T) {
 	return least
 }
 
-// Decision is the outcome of a vote.
+// A Decision is the outcome of a vote.
 type Decision uint8
 
-// A decision is final once it is Won or Lost.
+// The possible decisions. Won and Lost are final.
 const (
 	Pending Decision = iota
 	Won
 	Lost
 )
 
-// String returns the decision in lower case.
+// String returns "pending", "won" or "lost".
 func (d Decision) String() string {
 	switch d {
 	case Pending:
@@ -134,7 +133,7 @@ func (d Decision) String() string {
 	}
 }
 
-// Set is a set of nodes, by index from 0 to MaxNodes - 1. The zero Set is empty.
+// A Set is a set of nodes, identified by indexes from 0 to MaxNodes - 1. The zero Set is empty.
 type Set uint64
 
 // All returns the set of the first n nodes.
@@ -145,26 +144,26 @@ func All(n int) Set {
 	return Set(1)<<n - 1
 }
 
-// With returns s and node.
+// With returns a copy of s with node added.
 func (s Set) With(node int) Set { return s | 1<<node }
 
-// Without returns s less the members of other.
+// Without returns a copy of s with the members of other removed.
 func (s Set) Without(other Set) Set { return s &^ other }
 
-// Has reports whether node is a member.
+// Has reports whether s contains node.
 func (s Set) Has(node int) bool { return s>>node&1 == 1 }
 
-// Len returns the number of members.
+// Len returns the number of nodes in s.
 func (s Set) Len() int { return bits.OnesCount64(uint64(s)) }
 
-// Each calls do for every member, in rising order.
+// Each calls do for each node in s, in ascending order.
 func (s Set) Each(do func(node int)) {
 	for rest := uint64(s); rest != 0; rest &= rest - 1 {
 		do(bits.TrailingZeros64(rest))
 	}
 }
 
-// String returns the members as {0 2 3}.
+// String formats s in the form "{0 2 3}".
 func (s Set) String() string {
 	var b strings.Builder
 	b.WriteByte('{')

@@ -1,5 +1,6 @@
-// Package certmagiclock lets several hosts manage the same certificates with
-// github.com/caddyserver/certmagic, as Caddy does, while one of them obtains each.
+// Package certmagiclock provides distributed locking for github.com/caddyserver/certmagic, the
+// certificate manager that Caddy uses. Several hosts can then manage the same certificates, and
+// only one of them obtains each.
 //
 //	certmagic.Default.Storage = certmagiclock.New(storage, locker)
 package certmagiclock
@@ -20,23 +21,25 @@ import (
 
 const keyPrefix = "certmagic/"
 
-// Storage is a [certmagic.Storage], [certmagic.TryLocker] and [certmagic.LockLeaseRenewer] with the
-// locks of this library. The locks of the storage that it wraps are never used.
+// A Storage wraps a [certmagic.Storage] and replaces its locks with those of a [redlock.Locker]. It
+// also implements [certmagic.TryLocker] and [certmagic.LockLeaseRenewer].
 //
-// Package fmt, JSON and loggers show it as [Storage.String] does, without the fields of the wrapped
-// storage, which may have a password.
+// When printed, logged or marshaled as JSON, a Storage appears as [Storage.String]. This hides the
+// fields of the wrapped storage, which may contain a password.
 type Storage struct {
 	certmagic.Storage
 	locker *redlock.Locker
 	held   *leases
 }
 
-// New returns a storage that keeps its files in storage, which all hosts share, and locks by l.
+// New returns a Storage that keeps its files in storage and locks with l. All hosts must share the
+// same underlying storage. New does not block.
 func New(storage certmagic.Storage, l *redlock.Locker) *Storage {
 	return &Storage{Storage: storage, locker: l, held: &leases{}}
 }
 
-// Lock implements [certmagic.Locker].
+// Lock implements [certmagic.Locker]. It blocks until it acquires the key "certmagic/"+name or ctx
+// is done. It returns the errors of [redlock.Locker.Lock], and holds nothing after an error.
 func (s *Storage) Lock(ctx context.Context, name string) error {
 	lease, err := s.locker.Lock(ctx, keyPrefix+name)
 	if err != nil {
@@ -46,7 +49,8 @@ func (s *Storage) Lock(ctx context.Context, name string) error {
 	return nil
 }
 
-// TryLock implements [certmagic.TryLocker].
+// TryLock implements [certmagic.TryLocker]. It returns false and a nil error if another owner holds
+// the lock. Otherwise it blocks and fails as [redlock.Locker.TryLock] does.
 func (s *Storage) TryLock(ctx context.Context, name string) (bool, error) {
 	lease, err := s.locker.TryLock(ctx, keyPrefix+name)
 	switch {
@@ -59,10 +63,13 @@ func (s *Storage) TryLock(ctx context.Context, name string) (bool, error) {
 	return true, nil
 }
 
-// RenewLockLease implements [certmagic.LockLeaseRenewer]. certmagic keeps a lock while it tries to
-// get a certificate, for up to 30 days, and calls RenewLockLease before each try. If the lease was
-// lost meanwhile, RenewLockLease waits for the lock again. The duration does not matter, because
-// leases are extended in the background.
+// RenewLockLease implements [certmagic.LockLeaseRenewer]. certmagic holds a lock for up to 30 days
+// while it tries to obtain a certificate, and calls RenewLockLease before each attempt. The
+// duration is ignored, because leases are renewed in the background.
+//
+// If the lease is still valid, RenewLockLease returns nil immediately. If it was lost,
+// RenewLockLease acquires the lock again, blocking and failing as [Storage.Lock] does; the caller
+// should still call Unlock if that fails. It is an error if name is not locked.
 func (s *Storage) RenewLockLease(ctx context.Context, name string, _ time.Duration) error {
 	key := keyPrefix + name
 	if s.held.lasts(key) {
@@ -81,9 +88,13 @@ func (s *Storage) RenewLockLease(ctx context.Context, name string, _ time.Durati
 	return err
 }
 
-// Unlock implements [certmagic.Locker]. It returns nil if the lease was lost: nothing is left to
-// release. If a caller on this host has lost the lock on name, and another one has got it, name
-// stays locked until both have called Unlock.
+// Unlock implements [certmagic.Locker]. It blocks as [redlock.Lease.Unlock] does. If one caller on
+// this host lost the lock and another has since acquired it, name stays locked until both have
+// called Unlock.
+//
+// Unlock returns nil if the lease was lost or the Locker was closed, because nothing is left to
+// release. It returns an error if name is not locked. If too few nodes respond, the error matches
+// [redlock.ErrNoQuorum] and the release continues in the background.
 func (s *Storage) Unlock(ctx context.Context, name string) error {
 	lease := s.held.take(keyPrefix + name)
 	if lease == nil {
@@ -98,7 +109,8 @@ func (s *Storage) Unlock(ctx context.Context, name string) error {
 
 func notLocked(name string) error { return fmt.Errorf("certmagiclock: %q is not locked", name) }
 
-// String names the wrapped storage by its own String method, or else by its type.
+// String describes the wrapped storage, using its String method if it has one, and its type
+// otherwise.
 func (s Storage) String() string {
 	if named, ok := s.Storage.(fmt.Stringer); ok {
 		return "certmagiclock:" + named.String()
@@ -114,7 +126,7 @@ func (s Storage) Format(f fmt.State, verb rune) {
 	_, _ = fmt.Fprintf(f, fmt.FormatString(f, verb), s.String())
 }
 
-// MarshalJSON implements [json.Marshaler]. It returns [Storage.String], as a JSON string.
+// MarshalJSON implements [json.Marshaler]. It encodes [Storage.String] as a JSON string.
 func (s Storage) MarshalJSON() ([]byte, error) { return json.Marshal(s.String()) }
 
 // leases are those for which Unlock was not called yet. Of several on one key, all but one are

@@ -167,6 +167,10 @@ func TestCommandOutlivesSlowNodes(t *testing.T) {
 		if why := r.why("", 0); !strings.Contains(why, "node-0") || !strings.Contains(why, "(TTL)") {
 			t.Errorf("got the reason %q", why)
 		}
-		t.Log(r.why("", 0))
+		// A renewal also goes unanswered if this process is stopped, and then the nodes are not to blame.
+		<-r.lease.Done()
+		if why := r.why("redlock was stopped", 0); why != "redlock was stopped" {
+			t.Errorf("after a stop, got the reason %q", why)
+		}
 	})
 }

@@ -16,7 +16,7 @@ import (
 
 // This file tests that leases and jobs end neither too early nor too late.
 
-// A node that has refused an extend, and has got the key back within the round, no longer counts
+// A node that refused a renewal, and got the key back within the same round, no longer counts
 // against the lease when another node refuses (R9).
 func TestRefusalIsForgottenAfterARegrant(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

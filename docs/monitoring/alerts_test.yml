@@ -1,11 +1,11 @@
-# What the rules are for: promtool test rules alerts_test.yml
+# Tests for the alert rules. Run them with: promtool test rules alerts_test.yml
 #
-# Prometheus scrapes and evaluates once a minute by default. Samples are 61 s apart here, so that they
-# fall at any distance from the evaluations, and a range sometimes has one sample less.
+# By default, Prometheus scrapes and evaluates once a minute. The samples here are 61 s apart, so that
+# they drift relative to the evaluations and a range sometimes contains one sample fewer.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: While others get locks, nobody is paged. A process that gets none is a ticket.
+  - name: A single process without a quorum raises a ticket, not a page, while others acquire locks.
     interval: 61s
     input_series:
       - {series: 'redlock_lock_duration_seconds_count{job="shop",instance="a",redlock_op="try_lock",redlock_outcome="locked"}', values: "0+5x20"}
@@ -19,7 +19,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="RedlockNoQuorum",alertstate="firing",severity="ticket",job="shop",instance="b"}', value: 1}
 
-  - name: The event with which a counter appears counts, also when the process has run an hour before.
+  - name: The event that creates a series is counted, even if the same instance ran an hour earlier.
     interval: 61s
     input_series:
       - {series: 'redlock_lease_lost_total{job="shop",instance="a"}', values: "_x5 1x15"}
@@ -34,7 +34,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="RedlockNoQuorum",alertstate="firing",severity="page",job="cron",instance="a"}', value: 1}
 
-  - name: An outage pages for as long as it lasts, although a call that waits is counted once.
+  - name: An outage keeps paging until it ends, even though each waiting call is counted only once.
     interval: 61s
     input_series:
       - {series: 'redlock_lock_duration_seconds_count{job="shop",instance="a",redlock_op="lock",redlock_outcome="locked"}', values: "0+5x5 100x25"}
@@ -52,7 +52,7 @@ tests:
           - {labels: 'ALERTS{alertname="RedlockNoQuorum",alertstate="firing",severity="page",job="shop",instance="a"}', value: 1}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 29m, exp_samples: *outage}
 
-  - name: A node that fails, or is slow, is named. A process that was paused, and had late answers from all nodes, blames none.
+  - name: A failing or slow node is identified. A paused process that sees late replies from every node raises no node alert.
     interval: 61s
     input_series:
       - {series: 'redlock_node_answer_duration_seconds_count{job="shop",instance="a",redlock_node="1",redlock_op="grant",redlock_outcome="done"}', values: "0+5x20"}
@@ -86,7 +86,7 @@ tests:
           - {labels: 'ALERTS{alertname="RedlockNodeFails",alertstate="firing",severity="ticket",job="shop",redlock_node="3"}', value: 1}
           - {labels: 'ALERTS{alertname="RedlockNodeSlow",alertstate="firing",severity="ticket",job="shop",redlock_node="3"}', value: 1}
 
-  - name: Keys that stay without an owner, or go on failing, are one page for each prefix. A crash that the others make up for is none.
+  - name: Keys that stay unowned or keep failing page once per prefix. A crash followed by a takeover does not page.
     interval: 61s
     input_series:
       - {series: 'redlock_spread_unowned{job="shop",instance="a",redlock_prefix="crash/"}', values: "0x2 500 0x18"}
@@ -104,7 +104,7 @@ tests:
           - {labels: 'ALERTS{alertname="RedlockKeysWithoutOwner",alertstate="firing",severity="page",job="shop",redlock_prefix="bots/"}', value: 1}
           - {labels: 'ALERTS{alertname="RedlockKeysFail",alertstate="firing",severity="page",job="shop",redlock_prefix="mail/"}', value: 1}
 
-  - name: Each kind of total outage of Spread pages within three minutes, and for as long as it lasts. A Spread that has ended does not.
+  - name: Every kind of total Spread outage pages within three minutes, until it ends. A Spread that has returned does not page.
     interval: 61s
     input_series:
       - {series: 'redlock_spread_listed{job="no-quorum",instance="a",redlock_prefix="t/"}', values: "200x40"}
@@ -129,7 +129,7 @@ tests:
           - {labels: '{job="fails"}', value: 1}
       - {expr: 'count by (job) (ALERTS{alertname="RedlockSpreadDown",alertstate="firing"})', eval_time: 39m, exp_samples: *down}
 
-  - name: A function that holds up its key pages. A list that fails while its keys are served is a ticket.
+  - name: A stuck key pages. A failing list raises a ticket while its keys are still being served.
     interval: 61s
     input_series:
       - {series: 'redlock_spread_owned{job="shop",instance="a",redlock_prefix="t/"}', values: "200x10"}
@@ -142,7 +142,7 @@ tests:
           - {labels: '{alertname="RedlockKeysStuck",severity="page"}', value: 1}
           - {labels: '{alertname="RedlockListFails",severity="ticket"}', value: 1}
 
-  - name: Calls that wait for a majority page within four minutes, and for as long as they wait, although no counter moves.
+  - name: Calls waiting for a quorum page within four minutes and keep paging, even though no counter changes.
     interval: 61s
     input_series:
       - {series: 'redlock_lock_duration_seconds_count{job="shop",instance="a",redlock_op="lock",redlock_outcome="locked"}', values: "0+5x5 100x25"}
@@ -151,7 +151,7 @@ tests:
       - {expr: 'ALERTS{alertstate="firing",severity="page"}', eval_time: 9m, exp_samples: *outage}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 29m, exp_samples: *outage}
 
-  - name: With more frequent scrapes, such calls page sooner.
+  - name: With a shorter scrape interval, calls waiting for a quorum page sooner.
     interval: 15s
     input_series:
       - {series: 'redlock_lock_duration_seconds_count{job="shop",instance="a",redlock_op="lock",redlock_outcome="locked"}', values: "0+5x20 100x100"}
@@ -160,7 +160,7 @@ tests:
       - {expr: 'ALERTS{alertstate="firing",severity="page"}', eval_time: 7m, exp_samples: *outage}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 29m, exp_samples: *outage}
 
-  - name: A process that waits for a majority pages nobody while another one gets locks, even if a scrape is missed.
+  - name: A process waiting for a quorum does not page while another acquires locks, even if a scrape is missed.
     interval: 61s
     input_series:
       - {series: 'redlock_lock_blocked{job="shop",instance="a"}', values: "0x2 1x70"}
@@ -168,7 +168,7 @@ tests:
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing",severity="page"}[70m])', eval_time: 70m}
 
-  - name: A list that has become empty is a ticket. One that has always been empty is none, nor one that is empty for a moment, nor a Spread that has ended.
+  - name: A list that becomes empty raises a ticket, unless it was always empty, is only briefly empty, or Spread has returned.
     interval: 61s
     input_series:
       - {series: 'redlock_spread_listed{job="emptied",instance="a",redlock_prefix="t/"}', values: "32x4 0x25"}
@@ -188,7 +188,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="RedlockListEmpty",job="emptied",severity="ticket"}', value: 1}
 
-  - name: Readers and writers that wait count together.
+  - name: Waiting readers and writers are added together.
     interval: 61s
     input_series:
       - {series: 'redlock_queue_depth{job="shop",instance="a"}', values: "60x20"}

@@ -28,7 +28,7 @@ type Rule struct{ first, second Set }
 // failure, as 3 nodes do.
 func Majority(n int) Rule {
 	if n < 1 || n > MaxNodes {
-		panic(fmt.Sprintf("quorum: a majority of %d nodes; want 1 to %d", n, MaxNodes))
+		panic(fmt.Sprintf("quorum: invalid number of nodes %d: must be between 1 and %d", n, MaxNodes))
 	}
 	return Rule{first: All(n)}
 }

@@ -25,7 +25,7 @@ func newAsyncHandler(to slog.Handler) asyncHandler {
 }
 
 func dropNotice(dropped int) slog.Record {
-	line := slog.NewRecord(time.Now(), slog.LevelWarn, "redlock: the logger is too slow, and lines were dropped", 0)
+	line := slog.NewRecord(time.Now(), slog.LevelWarn, "redlock: dropped log records because the logger is too slow", 0)
 	line.Add("lines", dropped)
 	return line
 }

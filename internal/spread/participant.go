@@ -57,7 +57,7 @@ type answer struct {
 	sentAt   time.Time
 }
 
-var errNoAnswer = errors.New("no majority of the nodes has answered a heartbeat")
+var errNoAnswer = errors.New("no heartbeat has been acknowledged by a majority of the nodes")
 
 func newParticipant(active context.Context, cfg *Config) *participant {
 	p := &participant{
@@ -233,9 +233,9 @@ func (p *participant) logTrouble(before, now *GroupState) {
 		return
 	}
 	if now.Err != nil {
-		p.Logger.Warn("redlock: spread: takes no new keys", "prefix", p.Prefix, "reason", now.Err.Error())
+		p.Logger.Warn("redlock: spread: not accepting new keys", "prefix", p.Prefix, "reason", now.Err.Error())
 	} else {
-		p.Logger.Info("redlock: spread: takes new keys again", "prefix", p.Prefix)
+		p.Logger.Info("redlock: spread: accepting new keys again", "prefix", p.Prefix)
 	}
 }
 
@@ -278,16 +278,16 @@ func (p *participant) observe(ctx context.Context) {
 // is no reason: the last list counts, and the failure would make every replica unready at once.
 func (p *participant) ready() error {
 	if p.active.Err() != nil {
-		return errors.New("this process is handing its keys over")
+		return errors.New("this process is handing off its keys")
 	}
 	if list := p.lister.status.Load(); !list.known {
-		return fmt.Errorf("no list yet: %w", list.err)
+		return fmt.Errorf("no key list yet: %w", list.err)
 	}
 	if err := p.state.Load().Err; err != nil {
 		return err
 	}
 	if listed := p.listedElsewhere.Load(); listed > 0 {
-		return fmt.Errorf("the list is empty here, but another process lists %d keys", listed)
+		return fmt.Errorf("this process's key list is empty, but another process lists %d", listed)
 	}
 	return p.pool.broken()
 }

@@ -27,7 +27,7 @@ func (s *shortage) log(cfg *Config, share Share, now time.Time) {
 	isDue := now.Sub(s.since) >= cfg.Locks.TTL() && now.Sub(s.loggedAt) >= remindInterval
 	if isDue && share.Unowned > s.logged {
 		s.logged, s.loggedAt = share.Unowned, now
-		cfg.Logger.Warn("redlock: spread: keys have no owner, and this process is at its limit; add a process or raise the limit",
+		cfg.Logger.Warn("redlock: spread: some keys have no owner and this process is at its limit; add a process or raise the limit",
 			"prefix", cfg.Prefix, "keys", share.Unowned, "limit", cfg.MaxKeys)
 	}
 }

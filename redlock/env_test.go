@@ -60,7 +60,7 @@ func TestDialEnv(t *testing.T) {
 func TestDialEnvErrors(t *testing.T) {
 	for want, variables := range map[string][]string{
 		"redlock: no nodes: set REDLOCK_ADDRS": nil,
-		`REDLOCK_MAX_TTL is "10"`:              {"ADDRS=a", "MAX_TTL=10"},
+		`invalid REDLOCK_MAX_TTL "10"`:         {"ADDRS=a", "MAX_TTL=10"},
 		"the password file":                    {"ADDRS=a", "PASSWORD_FILE=" + filepath.Join(t.TempDir(), "sesame")},
 		"the address of node 2":                {"ADDRS=a,locks:sesame@b:x"},
 		"REDLOCK_TLS":                          {"ADDRS=a", "TLS=maybe"},

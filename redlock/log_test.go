@@ -71,7 +71,7 @@ func TestLoggerThatBlocks(t *testing.T) {
 		close(log.open)
 		text := log.String()
 		written := strings.Count(text, "lease lost")
-		if want := fmt.Sprintf(`lines were dropped" lines=%d`, lost-written); !strings.Contains(text, want) {
+		if want := fmt.Sprintf(`logger is too slow" lines=%d`, lost-written); !strings.Contains(text, want) {
 			t.Errorf("got %d lost leases in the log, and not %q", written, want)
 		}
 	})
@@ -92,7 +92,7 @@ func TestLongerMaxTTLFollows(t *testing.T) {
 			}
 			mustUnlock(t, lease)
 		}
-		if got := strings.Count(log.String(), "the TTL is cut"); got != 1 {
+		if got := strings.Count(log.String(), "TTL reduced"); got != 1 {
 			t.Errorf("got the log %q", log)
 		}
 		for name, restart := range map[string]func(){

@@ -112,7 +112,7 @@ func TestDownFromTheStartIsLogged(t *testing.T) {
 
 // The log says why a lease was lost: also if the nodes are well, and if they cannot tell.
 func TestWhyLeaseWasLost(t *testing.T) {
-	for want, cfg := range map[string]redlock.Config{"held for MaxHold": {MaxHold: time.Second}, "lease lost (need": {Mode: redlock.Plain, TTL: time.Second}} {
+	for want, cfg := range map[string]redlock.Config{"reached the MaxHold limit": {MaxHold: time.Second}, "lease lost (need": {Mode: redlock.Plain, TTL: time.Second}} {
 		inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 			var log bytes.Buffer
 			cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
@@ -201,8 +201,8 @@ func TestInvalidInput(t *testing.T) {
 		{[]string{"a", "b", "A:6379"}, redlock.Config{}, "nodes 1 and 3 are both a:6379"},
 		{[]string{"redis://:top%secret@h"}, redlock.Config{}, "the address of node 1 has a special character in its user or password"},
 		{[]string{"redis://app:@h"}, redlock.Config{}, "the address of node 1 has a user without a password"},
-		{addrs, redlock.Config{TTL: time.Minute}, "TTL 1m0s is more than MaxTTL, 30s"},
-		{addrs, redlock.Config{TTL: time.Millisecond}, "TTL 1ms is less than 10ms"},
+		{addrs, redlock.Config{TTL: time.Minute}, "TTL 1m0s exceeds MaxTTL 30s"},
+		{addrs, redlock.Config{TTL: time.Millisecond}, "TTL 1ms is below the minimum of 10ms"},
 		{addrs, redlock.Config{Deployment: "a b"}, `Deployment "a b"`},
 		{addrs, redlock.Config{MaxHold: -1}, "MaxHold -1ns is negative"},
 		{addrs, redlock.Config{NodeTimeout: time.Microsecond}, "NodeTimeout 1µs"},
@@ -329,9 +329,9 @@ func TestNames(t *testing.T) {
 // A holder whose lease is lost learns why from Extend, which matches ErrLost.
 func TestWhyALeaseIsLost(t *testing.T) {
 	for want, lose := range map[string]func(c *redis.Client){
-		"lease lost: the key was deleted by hand (need 2 of 3": func(c *redis.Client) { c.Del(context.Background(), "k") },
-		"unlocked by force by ann":                             func(c *redis.Client) { _, _ = inspect.ForceOn(context.Background(), c, "k", "ann", time.Minute) },
-		"lost data":                                            func(c *redis.Client) { c.FlushAll(context.Background()) },
+		"lease lost: the key was deleted externally (need 2 of 3": func(c *redis.Client) { c.Del(context.Background(), "k") },
+		"unlocked by force by ann":                                func(c *redis.Client) { _, _ = inspect.ForceOn(context.Background(), c, "k", "ann", time.Minute) },
+		"lost data":                                               func(c *redis.Client) { c.FlushAll(context.Background()) },
 	} {
 		inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 			lease := mustLock(t, nodes.Locker(redlock.Config{Logger: silent}), "k")

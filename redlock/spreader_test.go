@@ -240,7 +240,7 @@ func TestSpreaderBrokenHost(t *testing.T) {
 		}})
 		time.Sleep(30 * time.Second)
 		m.expect("good:12")
-		if err := broken.Ready(); !regexp.MustCompile(`refuses 6 that .* ends in [45]m`).MatchString(fmt.Sprint(err)) {
+		if err := broken.Ready(); !regexp.MustCompile(`refusing 6 that .* again in [45]m`).MatchString(fmt.Sprint(err)) {
 			t.Errorf("Ready of the broken process: %v", err)
 		}
 		m.calls()
@@ -313,7 +313,7 @@ func TestSpreaderHungAfterLease(t *testing.T) {
 			}
 			time.Sleep(12 * time.Second)
 			m.expect("next:1")
-			if owned := a.share.Load().Owned; owned != 2-processes || !strings.Contains(a.log.String(), `does not return" key=t/0`) {
+			if owned := a.share.Load().Owned; owned != 2-processes || !strings.Contains(a.log.String(), `has not stopped" key=t/0`) {
 				t.Errorf("%d processes: the first has %d keys, and has logged:\n%s", processes, owned, &a.log)
 			}
 		})
@@ -347,7 +347,7 @@ func TestSpreaderHungInHandOver(t *testing.T) {
 		go a.leave()
 		time.Sleep(20 * time.Second)
 		m.expect("")
-		if share := a.share.Load(); share.Stuck != 1 || strings.Count(a.log.String(), `does not return" key=t/0`) != 1 {
+		if share := a.share.Load(); share.Stuck != 1 || strings.Count(a.log.String(), `has not stopped" key=t/0`) != 1 {
 			t.Errorf("got %+v, and the log:\n%s", share, &a.log)
 		}
 	})
@@ -415,7 +415,7 @@ func TestSpreaderListShrinks(t *testing.T) {
 			wrong <- keys
 		}
 		time.Sleep(3 * time.Second)
-		if begun, _ := m.settled(1); begun != 4 || strings.Count(a.log.String(), "if the next read agrees") != 3 {
+		if begun, _ := m.settled(1); begun != 4 || strings.Count(a.log.String(), "waiting for the next read") != 3 {
 			t.Errorf("%d owners began for 4 keys; the log:\n%s", begun, &a.log)
 		}
 		m.setKeys([]string{"0"})
@@ -436,11 +436,11 @@ func TestSpreaderReady(t *testing.T) {
 				t.Errorf("got %v, want %s", err, want)
 			}
 		}
-		expect(`redlock: spread "t/": no list yet: no database`)
+		expect(`redlock: spread "t/": no key list yet: no database`)
 		if share := a.share.Load(); share == nil || !share.ListFailing {
 			t.Errorf("without a list: %+v", share)
 		}
-		if err := a.Run(t.Context()); !strings.Contains(fmt.Sprint(err), "under way already") {
+		if err := a.Run(t.Context()); !strings.Contains(fmt.Sprint(err), "already in progress") {
 			t.Errorf("a second Run: %v", err)
 		}
 		m.setKeys([]string{"1"})
@@ -452,7 +452,7 @@ func TestSpreaderReady(t *testing.T) {
 		nodes.Heal()
 		expect("<nil>")
 		a.leave()
-		expect("no call of Run")
+		expect("Run is not in progress")
 	})
 }
 

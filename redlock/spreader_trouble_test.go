@@ -23,7 +23,7 @@ func TestSpreaderEmptyList(t *testing.T) {
 		time.Sleep(settling)
 		release := m.start("release", redlock.SpreadConfig{List: listOf()})
 		time.Sleep(settling)
-		if err := release.Ready(); !strings.Contains(fmt.Sprint(err), "the list is empty here, but another process lists 3 keys") {
+		if err := release.Ready(); !strings.Contains(fmt.Sprint(err), "key list is empty, but another process lists 3") {
 			t.Errorf("Ready of the release: %v", err)
 		}
 		if err := errors.Join(first.Ready(), old.Ready()); err != nil {
@@ -75,7 +75,7 @@ func TestSpreaderDoUnlisted(t *testing.T) {
 		}
 		for key, want := range map[string]bool{"nosuch": true, "foreign": false, unowned: false} {
 			err := a.Do(t.Context(), key, func(context.Context) error { return nil })
-			if !errors.Is(err, redlock.ErrHeld) || strings.Contains(err.Error(), "not in the list") != want {
+			if !errors.Is(err, redlock.ErrHeld) || strings.Contains(err.Error(), "not in this process's list") != want {
 				t.Errorf("Do of %s: %v", key, err)
 			}
 		}

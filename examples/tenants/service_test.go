@@ -52,7 +52,7 @@ func TestOrdersFollowTheOwner(t *testing.T) {
 		}
 
 		leaveA := start("a")
-		expect("GET", "http://a/ready", 503, "no list yet")
+		expect("GET", "http://a/ready", 503, "no key list yet")
 		must(t, os.WriteFile(db.list, []byte("ada\n"), 0o600))
 		expect("POST", "http://a/tenants/ada/orders", 200, "1")
 		start("b")

@@ -1,5 +1,5 @@
-# Five independent Redis masters for trying things out by hand: no replication, every write on disk before
-# its reply, nothing evicted. make up chooses the image.
+# Five independent Redis masters for local experiments. They have no replicas, never evict keys, and sync
+# every write to disk before replying. Start them with `make up`, which selects the image.
 x-node: &node
   image: ${QUORUMLOCK_REDIS_IMAGE:-redis:7}
   working_dir: /data

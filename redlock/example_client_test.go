@@ -12,7 +12,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// Lock on the Redis that an existing go-redis client is configured for.
+// Create a locker from an existing go-redis client.
 func ExampleNewUniversal() {
 	client := redis.NewUniversalClient(&redis.UniversalOptions{Addrs: []string{startServer()}})
 	defer client.Close()
@@ -35,7 +35,7 @@ func ExampleNewUniversal() {
 	// Output: shipping order 42
 }
 
-// Lock on a majority of independent masters, with one go-redis client per master.
+// Create a locker for independent masters, using one go-redis client per master.
 func ExampleNew() {
 	var clients []*redis.Client
 	for _, addr := range startServers() {
@@ -59,7 +59,7 @@ func ExampleNew() {
 	// Output: shipping order 42
 }
 
-// Lock on a majority of independent masters, given their addresses.
+// Create a locker for independent masters from their addresses.
 func ExampleDial() {
 	addrs := startServers() // such as 10.0.0.1:6379, or rediss://user:password@10.0.0.1:6379
 	locker, err := redlock.Dial(addrs, redlock.Config{})
@@ -78,12 +78,12 @@ func ExampleDial() {
 	// Output: shipping order 42
 }
 
-// Wait for a key with a deadline, and release it when the work is done.
+// Wait for a lock with a timeout, and release it when the work is done.
 func ExampleLocker_Lock() {
 	locker, ctx := dial(), context.Background()
 	defer locker.Close()
 
-	waiting, cancel := context.WithTimeout(ctx, time.Minute) // Lock doesn't give up by itself.
+	waiting, cancel := context.WithTimeout(ctx, time.Minute) // Lock has no timeout of its own.
 	defer cancel()
 	lease, err := locker.Lock(waiting, "orders/42")
 	if err != nil {
@@ -103,7 +103,7 @@ func ExampleLocker_Init() {
 		log.Fatal(err)
 	}
 	defer server.Close()
-	locker, err := redlock.Dial([]string{server.Addr()}, redlock.Config{NodeTimeout: time.Minute}) // for a busy machine
+	locker, err := redlock.Dial([]string{server.Addr()}, redlock.Config{NodeTimeout: time.Minute}) // tolerate slow test machines
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -118,7 +118,7 @@ func ExampleLocker_Init() {
 	// Output: <nil>
 }
 
-// startServer returns the address of a single new node in memory.
+// startServer starts one in-memory node and returns its address.
 func startServer() string {
 	server, err := miniredis.Run()
 	if err != nil {

@@ -18,7 +18,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// runOther is a service that only calls Elect, or one whose callers wait in Lock without a deadline.
+// runOther runs a service that either calls Elect or waits for locks without a deadline.
 func runOther(kind, addr, ttl string) error {
 	observer, metrics, err := newMetrics()
 	if err != nil {
@@ -49,8 +49,8 @@ func runOther(kind, addr, ttl string) error {
 	return http.ListenAndServe(addr, metrics)
 }
 
-// monitor is a Prometheus with the project's rules, whose minute may be shorter than a real one. It
-// scrapes and evaluates once in that minute, as Prometheus does by default.
+// monitor is a Prometheus server that runs the project's rules, optionally in accelerated time. It
+// scrapes and evaluates once per scaled minute, matching Prometheus's defaults.
 type monitor struct {
 	t    *testing.T
 	addr string
@@ -93,8 +93,8 @@ func (m monitor) jobs(query string) (jobs []string) {
 	return slices.Compact(jobs)
 }
 
-// While most nodes are down, Prometheus pages for each kind of service: within five minutes, and
-// until the outage is over. Without -full, a minute of the rules lasts 3 s.
+// While most nodes are down, Prometheus pages for each kind of service within five minutes, and keeps
+// paging until the outage ends. Without -full, each minute in the rules lasts 3 s.
 func TestOutagePages(t *testing.T) {
 	c := newCluster(t, 2*time.Second, "prometheus")
 	minute := 3 * time.Second
@@ -126,7 +126,7 @@ func TestOutagePages(t *testing.T) {
 			case isPaged && first[job] == 0:
 				first[job] = time.Since(began)
 			case !isPaged && first[job] > 0:
-				t.Fatalf("%s: the page has ended %v into the outage", job, time.Since(began))
+				t.Fatalf("%s: the alert stopped firing %v into the outage", job, time.Since(began))
 			}
 		}
 		return len(first) == len(all) && time.Since(began) > 4*minute+2*c.ttl

@@ -19,13 +19,13 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file starts real servers and processes, for the tests of deploys and alerts.
+// This file starts real servers and processes for the deployment and alert tests.
 
-var full = flag.Bool("full", false, "use the default TTL and the real times of the alert rules; this takes minutes")
+var full = flag.Bool("full", false, "use the default TTL and unscaled alert rules (takes several minutes)")
 
 const tenantCount = 200
 
-// TestMain lets the test binary be the example, or one of two other kinds of service.
+// TestMain lets the test binary run as the example service, or as one of the services in runOther.
 func TestMain(m *testing.M) {
 	if len(os.Args) < 2 || strings.HasPrefix(os.Args[1], "-") {
 		inherited.Reset()
@@ -43,7 +43,7 @@ func TestMain(m *testing.M) {
 	}
 }
 
-// cluster is three Redis servers, and the database of a service.
+// cluster consists of three Redis servers and the service's database.
 type cluster struct {
 	t       *testing.T
 	ttl     time.Duration
@@ -85,7 +85,7 @@ func newCluster(t *testing.T, shortTTL time.Duration, programs ...string) *clust
 	return c
 }
 
-// start runs a program until the test ends. If the test fails, it shows the end of the output.
+// start runs a program until the test ends. If the test fails, it logs the end of the output.
 func (c *cluster) start(program string, args ...string) *exec.Cmd {
 	var output strings.Builder
 	cmd := exec.CommandContext(c.t.Context(), program, args...)
@@ -101,7 +101,7 @@ func (c *cluster) start(program string, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// replica is a process of the example.
+// replica is a running instance of the example service.
 type replica struct {
 	*exec.Cmd
 	addr string
@@ -129,7 +129,7 @@ func freeAddr(t *testing.T) string {
 
 var client = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 100}, Timeout: time.Minute}
 
-// call returns the body of the answer. Any status but 200 is an error.
+// call sends a request and returns the response body. Any status other than 200 is an error.
 func call(method, url string, header http.Header) (string, error) {
 	request, err := http.NewRequestWithContext(context.Background(), method, url, nil)
 	if err != nil {
@@ -148,7 +148,7 @@ func call(method, url string, header http.Header) (string, error) {
 	return string(body), err
 }
 
-// until waits for a condition. Its limit only keeps a broken test from hanging.
+// until waits for a condition. The timeout only keeps a broken test from hanging.
 func until(t *testing.T, what string, holds func() bool) {
 	t.Helper()
 	patience := 4 * time.Minute
@@ -157,7 +157,7 @@ func until(t *testing.T, what string, holds func() bool) {
 	}
 	for end := time.Now().Add(patience); !holds(); time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("waited in vain for %s", what)
+			t.Fatalf("timed out waiting for %s", what)
 		}
 	}
 }

@@ -13,20 +13,20 @@ import (
 	"sync"
 )
 
-// database stands for the storage that all instances reach.
+// database is a stand-in for storage shared by all instances.
 type database struct {
-	list string // the file with the names of the tenants
-	dir  string // has a journal for each tenant
+	list string // file containing the tenant names
+	dir  string // directory containing one journal per tenant
 }
 
-// tenants is the List of the spreader.
+// tenants returns the tenant names. It is the spreader's List function.
 func (db database) tenants(context.Context) ([]string, error) {
 	text, err := os.ReadFile(db.list)
 	return strings.Fields(string(text)), err
 }
 
-// journal has a line for each order of one tenant. It counts the orders in memory, which is right
-// only as long as no other process writes. It is safe for concurrent use.
+// journal records a tenant's orders, one per line. It keeps the order count in memory, which is
+// correct only if no other process writes to the file. It is safe for concurrent use.
 type journal struct {
 	mu     sync.Mutex
 	file   *os.File // guarded by mu
@@ -46,8 +46,8 @@ func (db database) open(tenant string) (*journal, error) {
 	return &journal{file: file, orders: bytes.Count(text, []byte("\n"))}, nil
 }
 
-// add records an order, and returns its number. A file only records the fence. A real database must
-// refuse a fence below the largest that it has seen, which stops an owner that was paused.
+// add records an order and returns its number. This example only logs the fencing token. A real
+// database must reject any token lower than the highest it has seen, to stop a paused former owner.
 func (j *journal) add(fence uint64) (number int, _ error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()

@@ -14,14 +14,14 @@ import (
 	"time"
 )
 
-// balancer is a load balancer with its clients. It is safe for concurrent use.
+// balancer simulates a load balancer and its clients. It is safe for concurrent use.
 type balancer struct {
 	t        *testing.T
 	mu       sync.Mutex
-	replicas []replica // guarded by mu; those that get requests
+	replicas []replica // guarded by mu; the replicas that receive traffic
 }
 
-// add sends requests to a replica from when it is ready.
+// add waits until a replica is ready, and then routes traffic to it.
 func (b *balancer) add(r replica) {
 	until(b.t, "a replica to be ready", func() bool {
 		_, err := call("GET", "http://"+r.addr+"/ready", nil)
@@ -32,7 +32,8 @@ func (b *balancer) add(r replica) {
 	b.replicas = append(b.replicas, r)
 }
 
-// retireOldest ends a replica as a deploy does. It gets requests until it says that it is not ready.
+// retireOldest stops a replica as a rolling deploy would. The replica receives traffic until its
+// readiness check fails.
 func (b *balancer) retireOldest() {
 	r := b.replicas[0]
 	must(b.t, r.Process.Signal(syscall.SIGTERM))
@@ -52,7 +53,7 @@ func (b *balancer) pick(int) string {
 	return b.replicas[rand.N(len(b.replicas))].addr
 }
 
-// owners returns the address of each tenant's owner, once all have one.
+// owners waits until every tenant has an owner, and returns the owners' addresses.
 func (b *balancer) owners() (addrs [tenantCount]string) {
 	for tenant := range addrs {
 		until(b.t, "an owner", func() bool {
@@ -70,8 +71,8 @@ func order(addr string, tenant int, header http.Header) error {
 	return err
 }
 
-// measure sends 100 requests a second while a phase lasts, whether or not earlier ones are answered.
-// It fails the test if more than this share of them fails.
+// measure sends 100 requests per second while phase runs, without waiting for responses. It fails
+// the test if more than the tolerated fraction of them fail.
 func (b *balancer) measure(name string, tolerated float64, target func(tenant int) string, header http.Header, phase func()) {
 	var mu sync.Mutex // guards the three results
 	var sent int
@@ -109,9 +110,9 @@ func (b *balancer) measure(name string, tolerated float64, target func(tenant in
 	}
 }
 
-// Three replicas with 200 tenants answer all requests during a deploy, beside a replica in a crash
-// loop, while most nodes pause, and beside a replica that cannot open any journal. No order number
-// is given twice. All times are in TTLs.
+// Three replicas keep serving 200 tenants through a rolling deploy, a crash-looping replica, a pause
+// of most nodes, and a replica that cannot open any journal. No order number is issued twice. All
+// durations scale with the TTL.
 func TestDeploy(t *testing.T) {
 	c := newCluster(t, 3*time.Second)
 	b := &balancer{t: t}
@@ -128,8 +129,8 @@ func TestDeploy(t *testing.T) {
 		time.Sleep(c.ttl * 3 / 2) // until the last replica has warmed up and has its share
 	})
 
-	// The crashing replica gets no requests of its own: those that a crash cuts off are lost to any
-	// service. What counts is whether it takes tenants with it.
+	// The crashing replica receives no traffic, since any service loses the requests that a crash
+	// interrupts. This phase checks that its crashes don't make tenants unavailable.
 	b.measure("crash loop", 0.001, b.pick, nil, func() {
 		for range 6 {
 			crashing := c.replica()
@@ -138,7 +139,7 @@ func TestDeploy(t *testing.T) {
 		}
 	})
 
-	// With the header, a replica neither forwards a request nor tries again.
+	// With the header, a replica neither forwards a request nor retries it.
 	owners := b.owners()
 	b.measure("most nodes pause, requests to the owner", 0, func(tenant int) string { return owners[tenant] }, http.Header{forwardedHeader: {"1"}}, func() {
 		c.signalMajority(syscall.SIGSTOP)

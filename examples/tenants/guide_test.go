@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// The code that the guide shows of this program is in it.
+// Every code excerpt in docs/spread.md matches this program.
 func TestGuideQuotesTheProgram(t *testing.T) {
 	read := func(name string) string {
 		text, err := os.ReadFile(name)
@@ -21,7 +21,7 @@ func TestGuideQuotesTheProgram(t *testing.T) {
 	}
 	for _, block := range blocks {
 		if !strings.Contains(read("service.go"), block[1]) {
-			t.Errorf("service.go does not have:\n%s", block[1])
+			t.Errorf("service.go does not contain:\n%s", block[1])
 		}
 	}
 }

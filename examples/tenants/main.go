@@ -1,5 +1,6 @@
-// Tenants is a whole service on redlock.Spreader, which docs/spread.md walks through. Each tenant has
-// a journal that only its owner writes, and every instance takes requests for every tenant:
+// Tenants is a complete service built on redlock.Spreader. See docs/spread.md for a walkthrough.
+// Any instance accepts requests for any tenant, but only the tenant's owner writes to its journal.
+// To try it, start the nodes with "make up", and then run:
 //
 //	export REDLOCK_ADDRS=127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103,127.0.0.1:7104,127.0.0.1:7105
 //	mkdir journals; printf 'ada\nbob\n' >tenants.txt
@@ -28,8 +29,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/otelredlock"
 )
 
-// drainTime is how long an instance goes on answering after its last tenant has moved. Meanwhile the
-// load balancer sees that it is not ready, and requests that are being forwarded to it arrive.
+// drainTime is how long an instance keeps serving HTTP after handing off its last tenant. The delay
+// lets the load balancer notice that the instance is not ready, and lets forwarded requests arrive.
 const drainTime = 2 * time.Second
 
 func main() {
@@ -42,14 +43,14 @@ func main() {
 func run(args []string) error {
 	var db database
 	flags := flag.NewFlagSet("tenants", flag.ExitOnError)
-	addr := flags.String("addr", "127.0.0.1:8001", "`HOST:PORT` to listen on, under which the other instances reach this one")
-	flags.StringVar(&db.list, "tenants", "tenants.txt", "`FILE` with the names of the tenants")
-	flags.StringVar(&db.dir, "journals", "journals", "`DIR` for the journals, which all instances share")
-	maxTenants := flags.Int("max-tenants", 0, "the most tenants that this instance has room for; 0: no limit")
-	ttl := flags.Duration("ttl", redlock.DefaultTTL, "after how long others take over if this instance dies")
-	_ = flags.Parse(args) // it exits on an error
+	addr := flags.String("addr", "127.0.0.1:8001", "`HOST:PORT` to listen on; must be reachable from the other instances")
+	flags.StringVar(&db.list, "tenants", "tenants.txt", "`FILE` containing the tenant names")
+	flags.StringVar(&db.dir, "journals", "journals", "`DIR` for the journals, shared by all instances")
+	maxTenants := flags.Int("max-tenants", 0, "maximum number of tenants on this instance (0 means no limit)")
+	ttl := flags.Duration("ttl", redlock.DefaultTTL, "time until other instances take over if this one dies")
+	_ = flags.Parse(args) // exits on error
 
-	// An instance that cannot listen must not take tenants, so this comes first.
+	// Listen first, so that an instance that cannot accept requests never takes tenants.
 	listener, err := net.Listen("tcp", *addr)
 	if err != nil {
 		return err
@@ -58,7 +59,7 @@ func run(args []string) error {
 	if err != nil {
 		return err
 	}
-	// The name is what the other instances find in a HeldError, so it is the address.
+	// Use the address as the name, so that other instances can read it from a HeldError.
 	locker, err := redlock.DialEnv(redlock.Config{Name: listener.Addr().String(), TTL: *ttl, Observer: observer})
 	if err != nil {
 		return err
@@ -74,14 +75,14 @@ func run(args []string) error {
 
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	context.AfterFunc(ctx, stop) // a second signal ends the process at once
+	context.AfterFunc(ctx, stop) // a second signal terminates the process immediately
 	served := make(chan error, 1)
 	go func() {
 		served <- server.Serve(listener)
 		stop()
 	}()
 
-	// The server outlives the spreader: a tenant is served here until another instance takes it.
+	// Stop the HTTP server last, because each tenant is served here until another instance takes over.
 	err = s.spreader.Run(ctx)
 	time.Sleep(drainTime)
 	closing, cancel := context.WithTimeout(context.Background(), 2*requestTimeout)
@@ -93,7 +94,7 @@ func run(args []string) error {
 	return err
 }
 
-// newMetrics returns an observer for a locker, and the handler that shows its metrics to Prometheus.
+// newMetrics returns a locker observer and a handler that exposes its metrics to Prometheus.
 func newMetrics() (*redlock.Observer, http.Handler, error) {
 	registry := prometheus.NewRegistry()
 	reader, err := exporter.New(exporter.WithRegisterer(registry))

@@ -14,23 +14,23 @@ import (
 )
 
 const (
-	// requestTimeout is how long a request may look for its tenant's owner. A hand-over takes
-	// milliseconds, and a crash up to a TTL.
+	// requestTimeout limits how long a request waits for its tenant's owner. A handoff takes
+	// milliseconds, but recovering from a crash can take up to one TTL.
 	requestTimeout = 5 * time.Second
 	retryInterval  = 25 * time.Millisecond
 	// forwardedHeader marks a request from another instance, which is never forwarded again.
 	forwardedHeader = "Tenants-Forwarded"
 )
 
-// errNoOwner means that an order was certainly not taken, so that it is safe to try again.
-var errNoOwner = errors.New("no instance serves the tenant at the moment")
+// errNoOwner means that the order was definitely not recorded, so it is safe to retry.
+var errNoOwner = errors.New("no instance is currently serving the tenant")
 
-// service is one instance.
+// service is one instance of the order service.
 type service struct {
 	db       database
 	spreader *redlock.Spreader
 	client   *http.Client // forwards requests
-	journals sync.Map     // has the *journal of each tenant while its serve runs
+	journals sync.Map     // maps each tenant being served to its *journal
 }
 
 func newService(locker *redlock.Locker, db database, maxTenants int) (s *service, err error) {
@@ -48,7 +48,7 @@ func newService(locker *redlock.Locker, db database, maxTenants int) (s *service
 func (s *service) serve(ctx context.Context, tenant string) error {
 	j, err := s.db.open(tenant)
 	if err != nil {
-		return err // it is called again, and after three failures on another instance
+		return err // Serve is retried; after three failures, the tenant moves
 	}
 	s.journals.Store(tenant, j)
 	<-ctx.Done()
@@ -67,8 +67,8 @@ func (s *service) routes() *http.ServeMux {
 	return mux
 }
 
-// handleOrder answers with the number of a new order. While the tenant moves, the instance that the
-// client has reached tries again, so that the client sees only a short delay.
+// handleOrder creates an order and responds with its number. During a handoff, the instance that
+// received the original request retries, so the client sees only a short delay.
 func (s *service) handleOrder(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), requestTimeout)
 	defer cancel()
@@ -97,11 +97,11 @@ func (s *service) handleOrder(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// order takes an order if this instance owns the tenant.
+// order records an order if this instance owns the tenant.
 func (s *service) order(ctx context.Context, tenant string) (answer string, err error) {
 	err = s.spreader.Do(ctx, tenant, func(ctx context.Context) error {
 		j, isOpen := s.journals.Load(tenant)
-		if !isOpen { // serve is just beginning, or has failed
+		if !isOpen { // serve is still starting up, or has failed
 			return errNoOwner
 		}
 		number, err := j.(*journal).add(redlock.FromContext(ctx).Fence())
@@ -111,8 +111,8 @@ func (s *service) order(ctx context.Context, tenant string) (answer string, err 
 	return answer, err
 }
 
-// forward passes a request on to the instance at addr. After a connection has broken, nobody knows
-// whether the order was taken, so only a failure to connect counts as errNoOwner.
+// forward sends a request to the instance at addr. If an established connection breaks, the order
+// may have been recorded, so the only network error reported as errNoOwner is a failure to connect.
 func (s *service) forward(ctx context.Context, addr string, r *http.Request) (answer string, _ error) {
 	request, err := http.NewRequestWithContext(ctx, r.Method, "http://"+addr+r.URL.RequestURI(), nil)
 	if err != nil {
@@ -137,7 +137,7 @@ func (s *service) forward(ctx context.Context, addr string, r *http.Request) (an
 	return "", fmt.Errorf("%s: %s: %s", addr, response.Status, body)
 }
 
-// sleep waits for d. It reports false if ctx ends first.
+// sleep waits for d. It returns false if ctx is done first.
 func sleep(ctx context.Context, d time.Duration) bool {
 	select {
 	case <-time.After(d):

@@ -25,8 +25,8 @@ func (n network) RoundTrip(r *http.Request) (*http.Response, error) {
 	return w.Result(), nil
 }
 
-// Either replica takes a tenant's orders, and their numbers go on when the owner leaves. The nodes
-// are in memory and the time is fake, so the test takes milliseconds.
+// Either replica accepts a tenant's orders, and numbering continues after the owner leaves. The test
+// uses in-memory nodes and a fake clock, so it runs in milliseconds.
 func TestOrdersFollowTheOwner(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes, replicas := redlocktest.Start(t, 3), network{}

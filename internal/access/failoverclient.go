@@ -18,7 +18,7 @@ import (
 // FailoverAddr is what go-redis has as the address of a client of Sentinel.
 const FailoverAddr = "FailoverClient"
 
-const silentSentinel = "redlock: the Sentinel that go-redis has chosen does not answer; Dial asks all Sentinels, and follows a failover sooner"
+const silentSentinel = "redlock: the Sentinel chosen by go-redis is not responding; use Dial, which queries all Sentinels and detects a failover sooner"
 
 // FailoverClient returns the options o of such a client with a Dialer that tells the errors of
 // Sentinel as a [NoMasterError], and leaves a Sentinel that has fallen silent. logger must not block.
@@ -101,18 +101,18 @@ func (f *failoverClient) leaveSentinel(network, addr string) {
 // abandoned is a context that has ended with errAbandoned.
 type abandoned struct{ context.Context }
 
-var errAbandoned = errors.New("redlock leaves a Sentinel that does not answer")
+var errAbandoned = errors.New("redlock is abandoning an unresponsive Sentinel")
 
 func (abandoned) Err() error { return errAbandoned }
 
 // failoverRefusals are [sentinelRefusals] in the terms of redis.FailoverOptions.
 var failoverRefusals = refusals{
-	{"NOAUTH", "it wants a password of its own: set SentinelPassword in the FailoverOptions"},
-	{"WRONGPASS", "it refuses the login: check SentinelUsername and SentinelPassword in the FailoverOptions"},
-	{"without any password configured", "it wants no password: leave out SentinelPassword in the FailoverOptions"},
+	{"NOAUTH", "Sentinel requires its own password: set SentinelPassword in the FailoverOptions"},
+	{"WRONGPASS", "Sentinel rejected the credentials: check SentinelUsername and SentinelPassword in the FailoverOptions"},
+	{"without any password configured", "Sentinel has no password configured: remove SentinelPassword from the FailoverOptions"},
 	{"NOPERM", "the user in SentinelUsername needs +sentinel|get-master-addr-by-name"},
-	{"unknown command", "it is no Sentinel: check SentinelAddrs in the FailoverOptions"},
-	{redis.Nil.Error(), "it knows no master of this name: compare MasterName in the FailoverOptions with SENTINEL MASTERS"},
+	{"unknown command", "the server is not a Sentinel: check SentinelAddrs in the FailoverOptions"},
+	{redis.Nil.Error(), "unknown master name: compare MasterName in the FailoverOptions with SENTINEL MASTERS"},
 }
 
 // sentinelsError explains an error by which go-redis says that no Sentinel has named the master. It
@@ -135,9 +135,9 @@ func sentinelsError(ctx context.Context, err error) (failed *NoMasterError) {
 			failed = worse(failed, why)
 		}
 	case strings.Contains(text, "no sentinels"):
-		failed = &NoMasterError{Advice: "there is none: set SentinelAddrs in the FailoverOptions"}
+		failed = &NoMasterError{Advice: "no Sentinels are configured: set SentinelAddrs in the FailoverOptions"}
 	case errors.Is(err, redis.ErrClosed) && ctx.Err() == nil: // Otherwise leaveSentinel may be the cause.
-		failed = &NoMasterError{Advice: "the client of NewFailoverClient is closed: keep it open as long as the locker"}
+		failed = &NoMasterError{Advice: "the client from NewFailoverClient is closed: keep it open until the locker is closed"}
 	default:
 		return nil
 	}

@@ -11,7 +11,7 @@ import (
 
 var errProxy = &Error{
 	Code:      Proxy,
-	Text:      "a proxy that hangs up at HELLO, as twemproxy does, cannot be a node: give the addresses of the Redis servers behind it",
+	Text:      "a proxy that disconnects on HELLO, such as twemproxy, cannot be a node: use the addresses of the Redis servers behind it",
 	Permanent: true, Unavailable: true,
 }
 

@@ -8,13 +8,13 @@ import (
 	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
-// This file has the names of all keys and channels. docs/design/protocol.md says what each of them holds.
-// Released clients use the same names, so none may change.
+// This file defines the names of all keys and channels; docs/design/protocol.md describes their
+// contents. Released clients use the same names, so the names must never change.
 
-// Prefix begins the names of all keys and channels that are not the callers' locks.
+// Prefix is the prefix of every key and channel other than the callers' own lock keys.
 const Prefix = "quorumlock:"
 
-// The keys of which a node has one.
+// Keys that exist once per node.
 const (
 	MetaKey       = Prefix + "meta"
 	nodesKey      = Prefix + "nodes"
@@ -27,13 +27,14 @@ const (
 	psyncsKey     = Prefix + "psyncs"
 	// IgnoresReplicasKey exists if an operator has chosen Replicas 0.
 	IgnoresReplicasKey = Prefix + "ignores-replicas"
-	// ChangeKey is the key that an operator locks. Its fences are the numbers of lists of nodes.
+	// ChangeKey is the key that an operator locks to change the nodes. Its fencing tokens serve as
+	// configuration numbers.
 	ChangeKey = Prefix + "change/"
-	// NoKey never exists between two commands. It is for commands that must have no effect.
+	// NoKey never exists between commands. It is the target of commands that must have no effect.
 	NoKey = Prefix + "none"
 )
 
-// The beginnings of the keys that belong to a lock, a semaphore or a process.
+// Prefixes of the keys that belong to a lock, a semaphore or a process.
 const (
 	SlotPrefix     = Prefix + "slot:"
 	limitPrefix    = Prefix + "slots:"
@@ -46,15 +47,15 @@ const (
 	unlockedPrefix = Prefix + "unlocked:"
 )
 
-// The channels of a process begin with these, and end with its id: see lua/queue.lua.
+// Prefixes of a process's channels, which end with the process ID; see lua/queue.lua.
 const (
 	wakeChannel      = Prefix + "wake:"
 	wantedChannel    = Prefix + "wanted-of:"
 	oldWantedChannel = Prefix + "wanted:"
 )
 
-// names stands in front of each script, and gives it the names above. The first result of
-// slot_pattern is what the keys of all slots of a semaphore begin with.
+// names is prepended to every script, and defines the names above as Lua variables. The first
+// capture of slot_pattern is the prefix shared by all slot keys of a semaphore.
 var names = luaLocals([][2]string{
 	{"own_prefix", Prefix}, {"meta_key", MetaKey}, {"fences_key", fencesKey}, {"waiting_key", waitingKey},
 	{"unsaved_key", unsavedKey}, {"forgot_key", forgotKey}, {"replicas_key", replicasKey},
@@ -65,7 +66,7 @@ var names = luaLocals([][2]string{
 	{"wake_channel", wakeChannel}, {"wanted_channel", wantedChannel}, {"old_wanted_channel", oldWantedChannel},
 })
 
-// luaLocals returns Lua that declares a variable for each pair of a name and a text.
+// luaLocals returns Lua source that declares a local variable for each name-value pair.
 func luaLocals(pairs [][2]string) (source string) {
 	for _, pair := range pairs {
 		source += fmt.Sprintf("local %s = '%s'\n", pair[0], pair[1])
@@ -73,25 +74,26 @@ func luaLocals(pairs [][2]string) (source string) {
 	return source
 }
 
-// SlotKey returns the key of a semaphore's slot. Callers cannot lock it in another way.
+// SlotKey returns the key of a semaphore slot. Callers can lock this key only through the
+// semaphore.
 func SlotKey(name string, slot int) string { return fmt.Sprintf("%s{%s}/%d", SlotPrefix, name, slot) }
 
-// LimitKey returns the key that has the limit of the semaphore to which a slot belongs.
+// LimitKey returns the key that stores the limit of a slot's semaphore.
 func LimitKey(slotKey string) string {
 	return limitPrefix + slotKey[:strings.LastIndexByte(slotKey, '/')+1]
 }
 
-// NameKey returns the key that has the name of a process.
+// NameKey returns the key that stores a process's name.
 func NameKey(process string) string { return namePrefix + process }
 
-// membersKey returns the key that has the processes which share the keys with a prefix.
+// membersKey returns the key that lists the processes sharing the keys under prefix.
 func membersKey(prefix string) string { return membersPrefix + prefix }
 
-// tombstoneKey returns the key that says that a node has just released a ticket.
+// tombstoneKey returns the key that records that a node recently released a ticket.
 func tombstoneKey(ticket protocol.Value) string { return unlockedPrefix + ticket.Hash() }
 
-// FenceField returns the field of a key's fence counter in quorumlock:fences.
-// Every client must choose the same field (R5): the lower half of the key's CRC-32.
+// FenceField returns the field in quorumlock:fences that stores a key's fencing token counter.
+// Every client must choose the same field (R5), which is the low 16 bits of the key's CRC-32.
 func FenceField(key string) uint16 {
 	crc := ^uint32(0)
 	for i := range len(key) { // crc32.ChecksumIEEE would need a copy of key on the heap.
@@ -100,13 +102,13 @@ func FenceField(key string) uint16 {
 	return uint16(^crc)
 }
 
-// IsLock reports whether key may be that of a lock: a caller's, or a slot of a semaphore.
+// IsLock reports whether key can be a lock key: either a caller's key or a semaphore slot.
 func IsLock(key string) bool {
 	return key != "" && (!strings.HasPrefix(key, Prefix) || strings.HasPrefix(key, SlotPrefix))
 }
 
-// NameOfKey returns what a caller has locked: the name of the semaphore if key is one of its slots,
-// and otherwise key.
+// NameOfKey returns the name that the caller locked: the semaphore's name if key is one of its
+// slots, and key itself otherwise.
 func NameOfKey(key string) string {
 	name, isSlot := strings.CutPrefix(key, SlotPrefix+"{")
 	if end := strings.LastIndex(name, "}/"); isSlot && end >= 0 {

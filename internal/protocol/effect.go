@@ -6,41 +6,43 @@ import (
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// EffectKind is what has to be done.
+// EffectKind identifies the action that an [Effect] asks the caller to take.
 type EffectKind uint8
 
 const (
-	// Send: send Op to Nodes, as part of Round. If Round is 0, the replies do not matter. Fence is for
-	// Grant, Regrant and WriteBack.
+	// Send asks the caller to send Op to Nodes as part of Round. If Round is 0, the replies are not
+	// needed. Fence is set for Grant, Regrant and WriteBack.
 	Send EffectKind = iota + 1
-	// Decided: the lease is held, or never will be. After Finish: the caller stops waiting.
+	// Decided means that the lease has been acquired or never will be. After Finish, it means that
+	// the caller should stop waiting.
 	Decided
-	Extended // the extend round Round succeeded
-	// NotExtended: the extend round Round failed, as Failed shows. Round is 0 if it had failed before:
-	// only the reason is new. Unless Ended follows, the old window is still valid.
+	Extended // the renewal round identified by Round succeeded
+	// NotExtended means that the renewal round identified by Round failed; Failed has the details.
+	// Round is 0 if the failure was already reported and only the reason has changed. The previous
+	// window remains valid unless an Ended effect follows.
 	NotExtended
-	Ended // a held lease is over
+	Ended // a held lease has ended
 )
 
-// Effect is one thing that has to be done.
+// Effect is an action that the caller must carry out.
 type Effect struct {
 	Kind  EffectKind
 	Op    Op
-	Retry bool // the nodes have got this request of the round before, and have failed it
+	Retry bool // the nodes already failed this round's request, and are being asked again
 	Round uint32
 	Nodes quorum.Set
 	Fence uint64
-	// MaxWait is for how long replies count, if the request is a holder's (R9).
+	// MaxWait is how long replies remain useful. It is set only for a holder's requests (R9).
 	MaxWait time.Duration
 	Failed  *Round
 }
 
-// Effects are the effects of one event. They are a value and not a slice, so that they stay on the
-// caller's stack. The zero value has none.
+// Effects holds the effects of one event. It is a value rather than a slice so that it stays on the
+// caller's stack. The zero value is empty.
 type Effects struct {
 	count int
-	// No event has more than three effects: a lease that is lost has NotExtended, Ended and a Send,
-	// and a failed extend has a Send of the key, NotExtended, and the Send of the next extend.
+	// No event produces more than three effects. A lost lease produces NotExtended, Ended and a Send.
+	// A failed renewal produces a Send for the regrant, NotExtended, and a Send for the next renewal.
 	list [4]Effect
 }
 

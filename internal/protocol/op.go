@@ -6,26 +6,26 @@ type Op uint8
 const (
 	None      Op = iota // no request
 	Grant               // store the owner under the key, unless another owner is there
-	WriteBack           // store the lease's fence on a node that granted a smaller one (R5)
-	Undo                // a Release for an owner that is no holder: its round or its lease is lost (R4)
-	Read                // change no lock
-	RepairKey           // carry out a step of a repair
+	WriteBack           // store the lease's fencing token on a node that granted a smaller one (R5)
+	Undo                // a Release for an owner that lost its round or its lease (R4)
+	Read                // read without changing any lock
+	RepairKey           // perform one step of a repair
 
-	Regrant   // a Grant for a lease that is held, to a node that lacks its key (R6)
-	Extend    // keep the key for another TTL, if it is still the owner's
-	Release   // delete the key or give it back to a ticket, if it is still the owner's
-	Detach    // replace the owner, as by a ticket, and keep the key for another TTL
-	Heartbeat // store the report of a process that shares keys
+	Regrant   // a Grant for a held lease, sent to a node that lacks its key (R6)
+	Extend    // keep the key for another TTL, if the owner still holds it
+	Release   // delete the key or return it to a ticket, if the owner still holds it
+	Detach    // replace the owner, for example with a ticket, and keep the key for another TTL
+	Heartbeat // store the status report of a process that shares keys
 )
 
-// OfHolder reports whether a request keeps or ends a lock. All that R9 gives to holders follows
-// from this one answer. Such a request
+// OfHolder reports whether a request is sent on behalf of a holder, to keep or end its lock. Every
+// privilege that R9 gives to holders depends on this one predicate. Such a request:
 //
-//   - is sent to a node that is too slow for new locks, and its late reply counts;
-//   - is sent again to a node that has failed it: a regrant by the next extend that the node
-//     refuses, and a heartbeat by the next heartbeat;
-//   - is not held back by the size limit of batches;
-//   - is awaited by Close, until a majority of the nodes is done.
+//   - is sent even to a node that is too slow for new locks, and its late reply counts;
+//   - is retried on a node where it failed (a regrant after the next renewal that the node refuses,
+//     and a heartbeat by the next heartbeat);
+//   - is exempt from the batch size limit;
+//   - delays Close until a majority of the nodes has finished.
 func (op Op) OfHolder() bool {
 	switch op {
 	case Regrant, Extend, Release, Detach, Heartbeat:
@@ -37,10 +37,10 @@ func (op Op) OfHolder() bool {
 // Grants reports whether a request may store its owner under a free key.
 func (op Op) Grants() bool { return op == Grant || op == Regrant }
 
-// Releases reports whether a request takes the key away from its owner for good.
+// Releases reports whether a request permanently removes the key from its owner.
 func (op Op) Releases() bool { return op == Release || op == Undo }
 
-// String returns the name by which scripts and observers know the request.
+// String returns the name that scripts and observers use for the request.
 func (op Op) String() string {
 	return [...]string{
 		Grant: "grant", WriteBack: "write_back", Undo: "undo", Read: "read", RepairKey: "repair",

@@ -36,8 +36,8 @@ func TestErrorsThatOnlyTheUserCanMend(t *testing.T) {
 		{"redis://app:wrong-secret@" + addr, "key", "WRONGPASS"},
 		{"redis://app:top-secret@" + addr, "key", "the Redis user needs"},
 		{"redis://mute:top-secret@" + addr, "key", "the Redis user needs"},
-		{addr, "text", `something else is stored under "text"`},
-		{addr, "list", `something else is stored under "list"`},
+		{addr, "text", `key "text" contains unrelated data`},
+		{addr, "list", `key "list" contains unrelated data`},
 	} {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		l := dial(t, []string{row.addr}, brief)

@@ -47,8 +47,8 @@ func TestDialEnv(t *testing.T) {
 		t.Errorf("got a TTL of %v, want REDLOCK_MAX_TTL", ttl)
 	}
 	for want, cfg := range map[string]redlock.Config{
-		`set up for Deployment "shop", and this client has "mail"`: {Deployment: "mail"},
-		"set up for MaxTTL 8s, and this client has 4s":             {MaxTTL: 4 * time.Second},
+		`set up for Deployment "shop", but this client has "mail"`: {Deployment: "mail"},
+		"set up for MaxTTL 8s, but this client has 4s":             {MaxTTL: 4 * time.Second},
 	} {
 		if _, err := dial(cfg).TryLock(t.Context(), "other"); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want %s", err, want)

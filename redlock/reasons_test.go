@@ -199,8 +199,8 @@ func TestInvalidInput(t *testing.T) {
 	}{
 		{nil, redlock.Config{}, "no nodes"},
 		{[]string{"a", "b", "A:6379"}, redlock.Config{}, "nodes 1 and 3 are both a:6379"},
-		{[]string{"redis://:top%secret@h"}, redlock.Config{}, "the address of node 1 has a special character in its user or password"},
-		{[]string{"redis://app:@h"}, redlock.Config{}, "the address of node 1 has a user without a password"},
+		{[]string{"redis://:top%secret@h"}, redlock.Config{}, "the address of node 1 has a special character in its username or password"},
+		{[]string{"redis://app:@h"}, redlock.Config{}, "the address of node 1 has a username without a password"},
 		{addrs, redlock.Config{TTL: time.Minute}, "TTL 1m0s exceeds MaxTTL 30s"},
 		{addrs, redlock.Config{TTL: time.Millisecond}, "TTL 1ms is below the minimum of 10ms"},
 		{addrs, redlock.Config{Deployment: "a b"}, `Deployment "a b"`},

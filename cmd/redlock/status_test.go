@@ -13,7 +13,7 @@ func TestCanStop(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.expect(w.run("status", "--can-stop", "a"), exitPass, "may be stopped now")
 		w.expect(w.run("status", "--can-stop", "d"), exitFail, "not one of the nodes")
-		w.expect(w.run("status", "--can-stop", "a:x"), exitUnknown, "--can-stop has a port")
+		w.expect(w.run("status", "--can-stop", "a:x"), exitUnknown, "--can-stop has an invalid port")
 		w.expect(w.run("status", "--can-stop", "a", "--ready", "a"), exitUnknown, "either --ready or --can-stop")
 
 		w.nodes[1].Restart(true)

@@ -64,7 +64,7 @@ func TestSilentSentinelIsLeft(t *testing.T) {
 			second.SetFault(memory.Healthy)
 			first.SetFault(c.fault)
 			reach("new:6379", given.ReadTimeout/4)
-			if c.fault == memory.Hung && !strings.Contains(log.String(), "Dial asks all Sentinels") {
+			if c.fault == memory.Hung && !strings.Contains(log.String(), "Dial, which queries all Sentinels") {
 				t.Errorf("got the log %q", log.String())
 			}
 		})

@@ -68,9 +68,9 @@ func TestErrorsOfConnectionsNameTheServer(t *testing.T) {
 		want  string
 		code  Code
 	}{
-		{"dead:1", refused, "nobody names its master; dead:1: ", NoConnection},
-		{"asked:1", refused, "its master master:2: ", NoConnection},
-		{"asked:1", otherName, "its master master:2: ", BadCertificate},
+		{"dead:1", refused, "cannot find the master; dead:1: ", NoConnection},
+		{"asked:1", refused, "master master:2: ", NoConnection},
+		{"asked:1", otherName, "master master:2: ", BadCertificate},
 		{"", otherName, "x509", BadCertificate},
 		{"", expired, "x509", BadCertificate},
 	} {

@@ -170,7 +170,7 @@ func TestDescribe(t *testing.T) {
 		{ForcedPrefix + "ro\x1bot", "", 0, "unlocked by force by root"},
 		{Value(JobNote("web-1", false)), "", 0, "the job of web-1 has ended"},
 		{Value(JobNote("web-1", true)), "", 0, "the job of web-1 has failed"},
-		{writer.Note(), "", 0, "kept for a ticket that too few nodes had (unlock by that ticket, or by force)"},
+		{writer.Note(), "", 0, "blocked by a ticket that too few nodes stored (unlock with that ticket, or by force)"},
 	} {
 		if got := c.value.Describe(c.name, writerSince.Add(c.age)); got != c.want {
 			t.Errorf("%q after %v: got %q, want %q", c.value, c.age, got, c.want)

@@ -144,7 +144,7 @@ var lockMutants = []mutant{
 	{"a vote of a connection to another member", "internal/members TestConnectionToAnotherMember", "internal/node/lua/free.lua",
 		"if meta ~= expected_meta then", "if not meta then"},
 	{"a process leaves a queue before its grants", "internal/node TestLeaveAfterGrants", "internal/node/request.go",
-		"clock.Now(), true // a grant would", "clock.Now(), !MUTANT // a grant would"},
+		"clock.Now(), true // A later grant would", "clock.Now(), !MUTANT // A later grant would"},
 	{"a reader joins a writer", "", "internal/node/lua/grants.lua",
 		"holder ~= owner and q.is_reader(holder)", "holder ~= owner and #holder == 36"},
 	{"the first reader that leaves frees the key", "", "internal/node/lua/releases.lua",

@@ -524,7 +524,7 @@ func (s *site) change(next []*memory.Node, maxTTL time.Duration) bool {
 		s.withLateRequests(200, func() { s.note("it has late requests: %v", s.tryChange(next, maxTTL, limit)) })
 	}
 	err := s.tryChange(next, maxTTL, limit)
-	if err != nil && strings.Contains(err.Error(), "a node of another deployment") {
+	if err != nil && strings.Contains(err.Error(), "belongs to another deployment") {
 		// A server that was removed two lists ago knows none of the present nodes.
 		for _, n := range s.without(s.given) {
 			if strings.Contains(err.Error(), n.Name) {

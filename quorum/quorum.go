@@ -50,7 +50,7 @@ func (r Rule) Need() int {
 	if r.second == 0 {
 		return need
 	}
-	// Nodes in both sets have a vote in each.
+	// A node that belongs to both sets counts toward both majorities.
 	return need + other - min(need, other, (r.first&r.second).Len())
 }
 

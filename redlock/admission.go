@@ -5,22 +5,22 @@ import (
 	"runtime"
 )
 
-// maxAdmitted is how many calls may have begun without having returned or slept yet. It equals the
-// largest batch that a node is sent.
+// maxAdmitted limits the number of calls that have started but have not yet returned or gone to
+// sleep. It equals the size of the largest batch sent to a node.
 const maxAdmitted = 2048
 
-// admission is the admission control for calls: a FIFO semaphore with one element for each admitted
-// call. A call releases its admission when it returns, or when it has to wait for a holder.
+// admission implements admission control for calls. It is a FIFO semaphore that holds one element
+// per admitted call. A call gives up its slot when it returns, or when it has to wait for a holder.
 //
-// The rest of a burst blocks here, before it has allocated memory or grown its stacks. Blocked
-// goroutines also stay out of the scheduler's run queue. Otherwise the goroutine that reads the
-// replies to extends would run only after 100,000 callers, and leases would be lost.
+// During a burst, excess calls block here before they allocate memory or grow their stacks.
+// Blocking also keeps them out of the scheduler's run queue. Otherwise the goroutine that reads
+// renewal replies could be scheduled behind 100,000 callers, and leases would be lost.
 type admission chan struct{}
 
 func newAdmission() admission { return make(admission, maxAdmitted) }
 
-// admit waits until the call is admitted. It reports false if ctx ends first. Close needs no case
-// here: it ends the admitted calls, which admits the blocked ones.
+// admit blocks until the call is admitted, and returns false if ctx is canceled first. It need not
+// watch for Close, which makes the admitted calls return and thereby unblocks the rest.
 func (gate admission) admit(ctx context.Context) bool {
 	done := ctx.Done()
 	if done == nil {
@@ -30,7 +30,7 @@ func (gate admission) admit(ctx context.Context) bool {
 	select {
 	case gate <- struct{}{}:
 		return true
-	default: // only a call that has to wait pays for the larger select
+	default: // Only calls that must block pay for the more expensive select below.
 	}
 	select {
 	case gate <- struct{}{}:
@@ -40,7 +40,7 @@ func (gate admission) admit(ctx context.Context) bool {
 	}
 }
 
-// releaseAdmission releases the call's admission, if the call still has it.
+// releaseAdmission gives up the call's admission slot, if it still holds one.
 func (c *call) releaseAdmission() {
 	if c.admitted != nil {
 		<-c.admitted
@@ -48,9 +48,10 @@ func (c *call) releaseAdmission() {
 	}
 }
 
-// yieldAdmission releases the call's admission before the call sleeps. It first yields to the
-// scheduler. Without the yield, calls that find their keys held would release their admission so
-// quickly that it never filled up, and a whole burst would run ahead of the replies to extends.
+// yieldAdmission gives up the call's admission slot before the call sleeps, yielding to the
+// scheduler first. Without the yield, calls that find their key held would free their slots so
+// quickly that the gate would never fill, and the entire burst would be scheduled ahead of the
+// renewal replies.
 func (c *call) yieldAdmission() {
 	if c.admitted != nil {
 		runtime.Gosched()

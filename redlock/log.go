@@ -8,17 +8,19 @@ import (
 	"github.com/quorumlock/quorumlock/internal/logqueue"
 )
 
-// maxLogLines is how many lines may wait for the caller's logger. Further lines are dropped.
+// maxLogLines is the number of records that can be queued for the user's logger. Any more are
+// dropped.
 const maxLogLines = 1024
 
-// asyncHandler is the [slog.Handler] between a locker and the caller's logger, which may block. The
-// caller's handler runs only in the queue's goroutine, so the library may log with any mutex held.
+// asyncHandler is a [slog.Handler] that decouples a Locker from the user's handler, which may
+// block. That handler runs only on the queue's goroutine, so the library can log with any mutex
+// held.
 type asyncHandler struct{ queue *logqueue.Queue[slog.Record] }
 
 func newAsyncHandler(to slog.Handler) asyncHandler {
 	write := func(line slog.Record) {
 		if ctx := context.Background(); to.Enabled(ctx, line.Level) {
-			_ = to.Handle(ctx, line) // package slog ignores this error as well
+			_ = to.Handle(ctx, line) // Package slog ignores this error too.
 		}
 	}
 	return asyncHandler{logqueue.New(maxLogLines, write, dropNotice)}
@@ -30,7 +32,7 @@ func dropNotice(dropped int) slog.Record {
 	return line
 }
 
-// Enabled accepts every level, because the Enabled of the caller's handler may block as well.
+// Enabled accepts every level, because even the Enabled method of the user's handler may block.
 func (h asyncHandler) Enabled(context.Context, slog.Level) bool { return true }
 
 // WithAttrs and WithGroup are not used by this library.

@@ -2,12 +2,12 @@ package redlock
 
 import "sync"
 
-// signal wakes the one goroutine that waits on it. It has room for one notification.
+// signal wakes a single waiting goroutine. It buffers one notification.
 type signal chan struct{}
 
 func newSignal() signal { return make(signal, 1) }
 
-// notify does not block. It does nothing to a nil signal, or to one that has a notification.
+// notify never blocks. It is a no-op if s is nil or already has a pending notification.
 func (s signal) notify() {
 	select {
 	case s <- struct{}{}:
@@ -15,12 +15,13 @@ func (s signal) notify() {
 	}
 }
 
-// signalPool lends signals to callers that wait for a round, which saves each lock a channel.
+// signalPool recycles the signals on which callers wait for a round, saving one channel allocation
+// per lock.
 //
-// A signal that was given back gets no late notification. Notifications go through
-// [attempt.decided] while the attempt's mu is held, and the waiting goroutine clears that field
-// under the same mutex. Each core has its own pool, because a channel must not cross into another
-// testing/synctest bubble.
+// A recycled signal never receives a stale notification: notifications are sent through
+// [attempt.decided] with the attempt's mu held, and the waiting goroutine clears that field under
+// the same mutex. The pool is per core rather than global, because a channel must not move between
+// testing/synctest bubbles.
 type signalPool struct{ free sync.Pool }
 
 func (p *signalPool) borrow() signal {
@@ -32,7 +33,7 @@ func (p *signalPool) borrow() signal {
 
 func (p *signalPool) giveBack(s signal) {
 	select {
-	case <-s: // The caller has stopped waiting before the round was decided.
+	case <-s: // Drain a notification that arrived after the caller stopped waiting.
 	default:
 	}
 	p.free.Put(s)

@@ -11,19 +11,20 @@ import (
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// maxTries is how often a call that does not wait asks the nodes.
+// maxTries is the maximum number of rounds that tryAcquire runs.
 const maxTries = 8
 
-// tryAcquire is the strategy of calls that do not wait. It asks the nodes until this client or
-// another one has the resource.
+// tryAcquire is the strategy of non-blocking calls. It retries only until it is clear whether this
+// client or another one has the resource.
 //
-// Clients that try at the same moment may split the votes, so that none gets a majority. As on the
-// Redlock page, each then backs off for a random time, up to 8 times as long as its last round
-// took. If another slot of a semaphore seems to be free, the next round asks for that slot.
+// Clients that try simultaneously can split the vote, so that none of them gets a majority. As the
+// Redlock specification recommends, each then backs off for a random time, here up to 8 times the
+// duration of its last round. If another semaphore slot appears to be free, the next round tries
+// that slot.
 func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 	first := clock.Now()
 	seen := make(rivals)
-	var held *failure // the last round that another owner has made this call lose
+	var held *failure // the last round that was lost to another owner
 	options := askOptions{
 		mayReplace:     strings.Join(c.resource.ticket.owners(), " "),
 		permitDeadline: time.Now().Add(c.locker.cfg.NodeTimeout),
@@ -55,7 +56,7 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 	}
 }
 
-// rivals records the other owners that nodes have reported to one call.
+// rivals tracks the competing owners that the nodes have reported during one call.
 type rivals map[protocol.Value]*rival
 
 type rival struct {
@@ -63,11 +64,11 @@ type rival struct {
 	nodes quorum.Set    // the nodes that have reported it
 }
 
-// split records the rivals of a lost round, and reports whether the votes are split: nodes have
-// reported rivals, and no rival has a majority.
+// split records the rivals seen in a failed round, and reports whether the vote was split, meaning
+// that there are rivals but none of them has a majority.
 //
-// A rival without a majority undoes its grants at once. So a rival that is still reported after
-// undoTime has won, and some nodes that granted it the key have failed since.
+// A rival that misses a majority undoes its grants immediately. So if a rival is still present
+// after undoTime, it must have won, and some of the nodes that voted for it have since failed.
 func (r rivals) split(now clock.Instant, lost *failure, undoTime time.Duration) bool {
 	named := false
 	for i, reply := range lost.replies {

@@ -1,11 +1,10 @@
 package redlock
 
-// waiterList is a doubly linked list of waiters, in the order of their arrival. The links are
-// fields of the waiters, so that a call which joins a queue allocates nothing. The zero value is
-// empty.
+// waiterList is an intrusive doubly linked list of waiters, in arrival order. The links live in the
+// waiters themselves, so joining a queue does not allocate. The zero value is an empty list.
 type waiterList struct{ first, last *waiter }
 
-// waiterLinks are the fields of a waiter that its list uses.
+// waiterLinks holds a waiter's links in its waiterList.
 type waiterLinks struct{ ahead, behind *waiter }
 
 func (l *waiterList) isEmpty() bool { return l.first == nil }

@@ -6,24 +6,24 @@ import (
 	"github.com/quorumlock/quorumlock/clock"
 )
 
-// waitLinesPerMinute is the rate limit of log lines about keys that are held, and of those about
-// outages. Each kind has its own limit, so that waits for many keys cannot hide an outage.
+// waitLinesPerMinute is the rate limit for log lines about waiting calls. It applies separately to
+// held keys and to outages, so that contention on many keys cannot hide an outage.
 const waitLinesPerMinute = 10
 
-// waitLog decides which waits are logged. The core's mu guards it.
+// waitLog decides which waits are logged. It is guarded by the core's mu.
 type waitLog struct {
-	outage                 string // the cause of the present outage, if that was reported; or empty
+	outage                 string // cause of the current outage if it has been reported, or empty
 	heldLines, outageLines lineLimit
 }
 
-// waitLine is the decision about one log line.
+// waitLine is the rate limiter's decision about one log line.
 type waitLine struct {
 	admitted bool
-	omitted  int // how many lines of its kind the rate limit has refused since the last one
+	omitted  int // number of lines of this kind suppressed since the last one was logged
 }
 
-// admit decides whether a call's reason to wait is logged. held says that another owner has the key.
-// Otherwise the reason is an outage, which gets one line, and not one for each call.
+// admit decides whether to log a call's reason for waiting. held is true if another owner holds the
+// key. Otherwise the reason is an outage, which is logged once rather than once per call.
 func (l *waitLog) admit(now clock.Instant, reason string, held bool) waitLine {
 	if held {
 		return l.heldLines.admit(now)

@@ -75,15 +75,15 @@ func (s *Storage) RenewLockLease(ctx context.Context, name string, _ time.Durati
 	if s.held.lasts(key) {
 		return nil
 	}
-	// Taken out before the wait: otherwise another caller's Unlock would take it for its own, and
-	// leave the key locked.
+	// Remove the lost lease before waiting. Otherwise another caller's Unlock could mistake it for
+	// its own, and leave the key locked.
 	lost := s.held.take(key)
 	if lost == nil {
 		return notLocked(name)
 	}
 	err := s.Lock(ctx, name)
 	if err != nil {
-		s.held.add(lost) // for the caller's Unlock
+		s.held.add(lost) // Put it back for the caller's Unlock.
 	}
 	return err
 }
@@ -101,7 +101,7 @@ func (s *Storage) Unlock(ctx context.Context, name string) error {
 		return notLocked(name)
 	}
 	err := lease.Unlock(ctx)
-	if errors.Is(err, redlock.ErrLost) || errors.Is(err, redlock.ErrUnlocked) { // by Locker.Close
+	if errors.Is(err, redlock.ErrLost) || errors.Is(err, redlock.ErrUnlocked) { // ErrUnlocked comes from Locker.Close.
 		return nil
 	}
 	return err
@@ -129,8 +129,8 @@ func (s Storage) Format(f fmt.State, verb rune) {
 // MarshalJSON implements [json.Marshaler]. It encodes [Storage.String] as a JSON string.
 func (s Storage) MarshalJSON() ([]byte, error) { return json.Marshal(s.String()) }
 
-// leases are those for which Unlock was not called yet. Of several on one key, all but one are
-// lost. It is safe for concurrent use.
+// leases holds the leases that have not been unlocked yet. If there are several for one key, all
+// but one have been lost. It is safe for concurrent use.
 type leases struct {
 	mu  sync.Mutex
 	all []*redlock.Lease // guarded by mu
@@ -149,8 +149,9 @@ func (l *leases) lasts(key string) bool {
 	return slices.ContainsFunc(l.all, func(s *redlock.Lease) bool { return s.Key() == key && s.Left() > 0 })
 }
 
-// take removes a lease on key and returns it, or nil if there is none. Which caller asks is not
-// known. So a lease that is held goes last, and lasts until all callers are done.
+// take removes and returns a lease on key, or returns nil if there is none. We cannot tell which
+// caller is asking, so lost leases are taken first, and a live one is kept until all callers are
+// done.
 func (l *leases) take(key string) *redlock.Lease {
 	l.mu.Lock()
 	defer l.mu.Unlock()

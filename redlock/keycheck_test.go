@@ -137,6 +137,41 @@ func TestClientWithOtherKeys(t *testing.T) {
 	}
 }
 
+// Hooks see the values of the caller's context, but only until the call returns, because a web framework
+// may then reuse the context for another request.
+func TestHooksSeeTheContextOnlyDuringTheCall(t *testing.T) {
+	type tenantKey struct{}
+	for name, call := range map[string]func(context.Context, *redlock.Locker){
+		"TryLock": func(ctx context.Context, l *redlock.Locker) { must(l.TryLock(ctx, "k")) },
+		"Check":   func(ctx context.Context, l *redlock.Locker) { must(l.Check(ctx)) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				servers := testutil.Start(t, "a")
+				servers['a'].Slow(time.Millisecond, 0)
+				client := testutil.Client(t, servers.Options("a")[0])
+				l := must(redlock.NewUniversal(client, redlock.Config{}))
+				defer l.Close()
+				testutil.Must(t, l.Init(t.Context()))
+
+				tenants := make(chan any)
+				client.AddHook(hook{process: func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error {
+					if cmd.Name() == "set" {
+						during := ctx.Value(tenantKey{})
+						tenants <- during // blocks until the call has returned
+						tenants <- ctx.Value(tenantKey{})
+					}
+					return next(ctx, cmd)
+				}})
+				call(context.WithValue(t.Context(), tenantKey{}, "acme"), l)
+				if during, after := <-tenants, <-tenants; during != "acme" || after != nil {
+					t.Errorf("the hook saw %v during the call and %v after it, want acme and nil", during, after)
+				}
+			})
+		})
+	}
+}
+
 // Check reports a hook before any lock, and one that was added after the first lock.
 func TestCheckNoticesLateHooks(t *testing.T) {
 	for _, locksFirst := range []bool{false, true} {

@@ -11,16 +11,16 @@ func TestChangeOfOneNode(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.must("init", "-a", "d")
 		w.nodes[3].StopSaving()
-		w.expect(w.run("nodes", "set", "-a", "d", "d,e"), exitPass, "d:6379 must not restart until the change is over")
+		w.expect(w.run("nodes", "set", "-a", "d", "d,e"), exitPass, "d:6379 must not restart until the change is complete")
 	})
 }
 
 // Clients with a longer MaxTTL follow the nodes, but init does not seem to have set that.
 func TestInitWithAnotherMaxTTL(t *testing.T) {
 	inWorld(t, func(w *world) {
-		const advice = "set up for MaxTTL 10s, and init was given 30s: to change it, use redlock nodes set --max-ttl 30s"
+		const advice = "already configured with MaxTTL 10s, not 30s: to change it, run redlock nodes set --max-ttl 30s"
 		w.expect(w.run("init", "--max-ttl", "30s", "--durable"), exitFail, advice)
-		w.expect(w.run("init", "--max-ttl", "5s"), exitFail, "init was given 5s")
+		w.expect(w.run("init", "--max-ttl", "5s"), exitFail, "MaxTTL 10s, not 5s")
 		w.expect(w.run("doctor"), exitPass, "grants no locks for 12s after a restart") // they are not durable
 		w.expect(w.run("init", "--max-ttl", "10s"), exitPass)
 		w.expect(w.run("init"), exitPass)
@@ -46,8 +46,8 @@ func TestDoctorNamesValkey(t *testing.T) {
 func TestChangeInAScript(t *testing.T) {
 	inWorld(t, func(w *world) {
 		o := w.run("nodes", "set", "d")
-		w.expect(o, exitPass, "1 of 1 nodes grant locks")
-		if first, _, _ := strings.Cut(o.stderr, "\n"); first != "redlock: adds d:6379; removes a:6379, b:6379, c:6379; leaves d:6379" {
+		w.expect(o, exitPass, "1 of 1 node grants locks")
+		if first, _, _ := strings.Cut(o.stderr, "\n"); first != "redlock: adding d:6379; removing a:6379, b:6379, c:6379; new list: d:6379" {
 			w.Errorf("the first line is %q", first)
 		}
 	})
@@ -59,7 +59,7 @@ func TestReadyRefills(t *testing.T) {
 		ticket := w.must("lock", "--for", "1h", "deploy")
 		for _, n := range w.nodes[:3] {
 			n.Restart(true)
-			w.expect(w.run("status", "--ready", n.Name), exitFail, "that some nodes lacked, and have now: 1")
+			w.expect(w.run("status", "--ready", n.Name), exitFail, "copied 1 ticket or finished job")
 			for w.run("status", "--ready", n.Name).code != exitPass {
 				time.Sleep(5 * time.Second)
 			}

@@ -42,7 +42,7 @@ func TestListShowsProgress(t *testing.T) {
 			return true
 		})
 		o := w.run("list")
-		w.expect(o, exitPass, "locks: 1", "redlock: list: looking for locks: ", " of 50 keys")
+		w.expect(o, exitPass, "locks: 1", "redlock: list: scanning for locks: ", " of 50 keys")
 		if count := strings.Count(o.stderr, "\n"); count < 2 || count > 6 {
 			w.Errorf("got %d lines in at most 6 s: %s", count, o.stderr)
 		}
@@ -66,8 +66,8 @@ func TestListOfAnUnclearLock(t *testing.T) {
 		w.nodes[0].SetFault(memory.Healthy)
 		w.nodes[1].SetFault(memory.Cut)
 		w.expect(w.run("list"), exitPass, `"deploy/eu" unclear`, "c:6379 held by a ticket", "locks: 0, unclear: 1")
-		w.expect(w.run("unlock", "--force", "deploy/*"), exitFail, `one of these: "deploy/eu" unclear`)
-		w.expect(w.run("unlock", "--force", "deploy/eu"), exitPass, "ended the lease of a ticket")
+		w.expect(w.run("unlock", "--force", "deploy/*"), exitFail, `one of these keys to --force: "deploy/eu" unclear`)
+		w.expect(w.run("unlock", "--force", "deploy/eu"), exitPass, "revoked the lease held by a ticket")
 	})
 }
 
@@ -105,33 +105,34 @@ func TestListSumsUp(t *testing.T) {
 		given func(w *world)
 		want  string // the beginning of the text
 	}{
-		"many keys": {func(w *world) { w.spread("web-2", 40); w.spread("web-1", 40) }, `listed: 40, without an owner: 0, failing: 0
+		"many keys": {func(w *world) { w.spread("web-2", 40); w.spread("web-1", 40) }, `40 keys listed, 0 without an owner, 0 failing
   20  web-1
   20  web-2
-Note:  redlock list 'bots/*' shows each lock.
+Note:  run redlock list 'bots/*' to see each lock.
 locks: 40
 `},
-		"the same name": {func(w *world) { w.spread("web", 2); w.spread("web", 2) }, `listed: 2, without an owner: 0, failing: 0
+		"the same name": {func(w *world) { w.spread("web", 2); w.spread("web", 2) }, `2 keys listed, 0 without an owner, 0 failing
   1  web
   1  web
 "bots/0"  held by web`},
-		"no keys": {func(w *world) { w.spread("web-1", 0) }, `listed: 0, without an owner: 0, failing: 0
+		"no keys": {func(w *world) { w.spread("web-1", 0) }, `0 keys listed, 0 without an owner, 0 failing
   0  web-1
 locks: 0
 `},
-		"failing keys": {func(w *world) { w.spread("web-1", 5, "1", "2", "3", "4") }, `listed: 5, without an owner: 0, failing: 4
-  5  web-1; failing: 4, "bots/1", "bots/2", "bots/3", ...
+		"failing keys": {func(w *world) { w.spread("web-1", 5, "1", "2", "3", "4") }, `5 keys listed, 0 without an owner, 4 failing
+  5  web-1; 4 failing: "bots/1", "bots/2", "bots/3", ...
 `},
-		"another holder": {func(w *world) { w.must("lock", "--name", "ann", "bots/1"); w.spread("web-1", 3) }, `listed: 3, without an owner: 1, failing: 0
+		"another holder": {func(w *world) { w.must("lock", "--name", "ann", "bots/1"); w.spread("web-1", 3) }, `3 keys listed, 1 without an owner, 0 failing
   2  web-1
-  1  a ticket of ann; takes no keys: shutting down, dead, or another program
+  1  a ticket of ann; not accepting keys (shutting down, crashed, or another
+     program)
 `},
-		"lists differ": {func(w *world) { w.spread("web-1", 3); w.spread("web-2", 0) }, `listed: 3, without an owner: 0, failing: 0
-  3  web-1; lists 3
-  0  web-2; lists 0
-Warning:  the lists of these processes differ, so their shares may be unequal.
+		"lists differ": {func(w *world) { w.spread("web-1", 3); w.spread("web-2", 0) }, `3 keys listed, 0 without an owner, 0 failing
+  3  web-1; 3 keys in its list
+  0  web-2; 0 keys in its list
+Warning:  these processes have different lists, so their shares may be unequal.
 `},
-		"a node is down": {func(w *world) { w.spread("web-1", 1); w.nodes[0].SetFault(memory.Cut) }, `listed: 1, without an owner: 0, failing: 0
+		"a node is down": {func(w *world) { w.spread("web-1", 1); w.nodes[0].SetFault(memory.Cut) }, `1 key listed, 0 without an owner, 0 failing
   1  web-1
 `},
 	} {

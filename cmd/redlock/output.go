@@ -14,9 +14,9 @@ import (
 )
 
 // A write blocks when nobody reads a pipe, or a terminal is stopped. This file sees to it that no
-// verb is stuck there while it has something to clean up.
+// subcommand is stuck there while it has something to clean up.
 
-var errNotRead = errors.New("interrupted while nobody read the output")
+var errNotRead = errors.New("interrupted while the output was blocked")
 
 // write writes text to w. When ctx has ended, it waits one more second; then the write may
 // still be under way.
@@ -70,7 +70,7 @@ func discards(w io.Writer) outputKind {
 // maxMessages is how many lines may wait for a standard error that blocks.
 const maxMessages = 64
 
-// messages is the standard error of a verb that is at work. It is safe for concurrent use.
+// messages is the standard error of a subcommand that is at work. It is safe for concurrent use.
 type messages struct{ queue *logqueue.Queue[string] }
 
 func newMessages(w io.Writer) messages {

@@ -88,9 +88,9 @@ func TestUnseen(t *testing.T) {
 	for want, c := range map[string]struct{ ran, boot, wall, left time.Duration }{
 		"":                                      {1200 * ms, 1200 * ms, 1250 * ms, 6 * time.Second},
 		"this machine was suspended for 1h0m0s": {none, none + hour, none + hour, 0},
-		"this machine's clock went forward by 1h0m0s: it was set, or the machine was stopped": {none, none, none + hour, 0},
-		"redlock was stopped for 20s":                                         {none + 20*time.Second, none + 20*time.Second, none + 20*time.Second, 0},
-		"the nodes have lost the key, or this machine was paused by its host": {none, none, none, 0},
+		"this machine's clock jumped forward by 1h0m0s (it was adjusted, or the machine was paused)": {none, none, none + hour, 0},
+		"redlock was stopped for 20s":                                          {none + 20*time.Second, none + 20*time.Second, none + 20*time.Second, 0},
+		"the nodes lost the key, or this machine was paused by its hypervisor": {none, none, none, 0},
 	} {
 		last := reading{time.Now(), instant{1, 1}, 7 * time.Second}
 		now := reading{last.ran.Add(c.ran), instant{1 + int64(c.boot), 1 + int64(c.wall)}, c.left}

@@ -59,7 +59,7 @@ func (s *spread) workerLimit(nodes int) (*workerLimit, error) {
 		switch {
 		case resource.headroom == unlimited:
 		case workers < 1:
-			return nil, fmt.Errorf("no room for a worker within %s", resource.name)
+			return nil, fmt.Errorf("cannot start a worker within %s", resource.name)
 		case limit.workers == 0 || workers < limit.workers:
 			limit.workers, limit.cause = workers, resource.name
 		}
@@ -71,7 +71,7 @@ func (s *spread) workerLimit(nodes int) (*workerLimit, error) {
 func (l *workerLimit) warnIfBelow(lines int, log func(string)) {
 	if isBinding := l.cause != "" && lines > l.workers; isBinding && !l.warned {
 		l.warned = true
-		log(fmt.Sprintf("at most %d workers run here, because of %s", l.workers, l.cause))
+		log(fmt.Sprintf("the number of workers on this host is capped at %d by %s", l.workers, l.cause))
 	}
 }
 
@@ -80,7 +80,7 @@ func (l *workerLimit) warnIfBelow(lines int, log func(string)) {
 func roomForWorker() error {
 	const needed = threadsPerWorker + spareTasks/2
 	if tasks := freeTasks(needed); tasks.free < needed {
-		return fmt.Errorf("no room for a worker within %s", tasks.name)
+		return fmt.Errorf("cannot start a worker within %s", tasks.name)
 	}
 	return nil
 }

@@ -44,7 +44,7 @@ func freeTasksOfCgroup(mount, groups string) headroom {
 			dir := path.Join(mount, controllers, group)
 			limit, isLimited := readNumber(path.Join(dir, "pids.max"))
 			if used, known := readNumber(path.Join(dir, "pids.current")); isLimited && known {
-				name := fmt.Sprintf("the control group's limit of %d threads: raise TasksMax or pids.max", limit)
+				name := fmt.Sprintf("the cgroup limit of %d threads: raise TasksMax or pids.max", limit)
 				lowest = lower(lowest, headroom{limit - used, name})
 			}
 		}
@@ -65,7 +65,7 @@ func freeTasksOfUser(enough int) headroom {
 	if os.Getuid() == 0 || unix.Getrlimit(unix.RLIMIT_NPROC, &limit) != nil || limit.Cur >= math.MaxInt32 {
 		return unlimited
 	}
-	name := fmt.Sprintf("the user's limit of %d threads: raise LimitNPROC or ulimit -u", limit.Cur)
+	name := fmt.Sprintf("the per-user limit of %d threads: raise LimitNPROC or ulimit -u", limit.Cur)
 	if all, known := threadsOfMachine(); known && int(limit.Cur)-all >= enough {
 		return headroom{int(limit.Cur) - all, name}
 	}

@@ -126,7 +126,7 @@ func (s *spread) terminateWorker(ctx, held context.Context, r *run) {
 	// of --stop then has the same time again.
 	killAfter := s.steps[0].left - s.steps[1].left
 	graceOver := time.After(s.Grace)
-	why := fmt.Sprintf("--grace %v is over", s.Grace)
+	why := fmt.Sprintf("--grace %v has elapsed", s.Grace)
 	select {
 	case <-graceOver:
 	case <-held.Done():
@@ -135,12 +135,12 @@ func (s *spread) terminateWorker(ctx, held context.Context, r *run) {
 		select {
 		case <-graceOver:
 		case <-time.After(killAfter):
-			why = fmt.Sprintf("it has not ended within %v", killAfter)
+			why = fmt.Sprintf("it did not exit within %v", killAfter)
 		case <-held.Done():
 			return
 		}
 	}
-	r.log("SIGKILL to the command: " + why)
+	r.log("sending SIGKILL to the command: " + why)
 	close(r.worker.graceOver)
 
 	select {
@@ -159,7 +159,7 @@ func (s *spread) terminateWorker(ctx, held context.Context, r *run) {
 // has failed.
 func (s *spread) logExit(r *run, code int, err error) error {
 	asked := isClosed(r.worker.handOver)
-	exit := fmt.Errorf("ended with code %d", shellCode(code))
+	exit := fmt.Errorf("exited with code %d", shellCode(code))
 	clean := code == 0 || shellCode(code) == codeSignal+int(s.Signal)
 	switch {
 	case err != nil:
@@ -167,18 +167,18 @@ func (s *spread) logExit(r *run, code int, err error) error {
 		return err
 	case asked && clean:
 		if !s.Quiet {
-			r.log("ended, as it was asked to")
+			r.log("stopped as requested")
 		}
 		return nil
 	case asked:
-		r.log(exit.Error() + " after it was asked to end")
+		r.log(exit.Error() + " after being asked to stop")
 		return nil
 	case code == 0:
 		if !s.Quiet {
-			r.log(exit.Error() + "; it is started again while the list has its line")
+			r.log(exit.Error() + "; restarting it unless its line is removed from the list")
 		}
 		return nil
 	}
-	r.log(fmt.Sprintf("failed with code %d; it is started again after a pause", shellCode(code)))
+	r.log(fmt.Sprintf("failed with code %d; restarting it after a delay", shellCode(code)))
 	return exit
 }

@@ -1,6 +1,5 @@
-// Package report draws HTML pages with charts. A page is one file without scripts that refers to
-// nothing outside, so it works offline and can be mailed. It follows the reader's light or dark
-// mode.
+// Package report renders HTML pages with charts. A page is a single file with no scripts or external
+// resources, so it works offline and as an email attachment. It supports light and dark mode.
 package report
 
 import (

@@ -31,7 +31,7 @@ type benchFlags struct {
 	callers   []int
 	faults    []string
 	asJSON    bool
-	path      string // of the page
+	path      string // where to write the HTML report
 }
 
 func newBench() *cobra.Command {
@@ -56,17 +56,18 @@ func newBench() *cobra.Command {
 
 func (f *benchFlags) add(flags *pflag.FlagSet) {
 	cfg := &f.cfg
-	flags.Var(&f.nodes, "nodes", "start N nodes of a KIND (see below); a list such as 1,3,5 compares sizes (default 5 of the best available kind)")
+	flags.Var(&f.nodes, "nodes", "kind and number of nodes to start (see below); a list such as 1,3,5 compares sizes (default 5 nodes of the first available kind)")
 	flags.DurationSliceVar(&cfg.RTT, "rtt", nil, "simulated round-trip `TIMES`: one for all nodes, or one per node")
+	flags.Lookup("rtt").DefValue = "" // or the help page says "(default [])"
 	flags.StringSliceVar(&f.scenarios, "scenarios", nil, "compare the scenarios in this `LIST`: healthy, slow, dead")
 	flags.IntVar(&cfg.Workers, "workers", 64, "`NUMBER` of goroutines that lock in each process")
-	flags.IntSliceVar(&f.callers, "callers", nil, "compare these `NUMBERS` of workers")
+	flags.IntSliceVar(&f.callers, "callers", nil, "run once for each of these `NUMBERS` of workers (see below)")
 	flags.IntVar(&cfg.Processes, "processes", 1, "`NUMBER` of client processes")
-	flags.StringVar((*string)(&cfg.Keys), "keys", "distinct", "which `KEYS` to lock (see below)")
+	flags.StringVar((*string)(&cfg.Keys), "keys", "distinct", "which `KEYS` to lock; see below")
 	flags.Float64Var(&cfg.Rate, "rate", 0, "target rate in `LOCKS` per second (default unlimited)")
 	flags.Var(&boundedFlag{&cfg.Hold, 0, time.Hour}, "hold", "how long to hold each lock")
 	flags.Var(&boundedFlag{&cfg.Duration, 100 * time.Millisecond, 24 * time.Hour}, "duration", "how long to measure each setup")
-	flags.Var(&boundedFlag{&cfg.TTL, 10 * time.Millisecond, time.Hour}, "ttl", "TTL of the locks")
+	flags.Var(&boundedFlag{&cfg.TTL, 10 * time.Millisecond, time.Hour}, "ttl", "time to live of each lock")
 	flags.BoolVar(&cfg.Plain, "plain", false, plainUsage)
 	flags.StringArrayVar(&f.faults, "fault", nil, "inject a `FAULT` such as kill:2@5s+3s; can be repeated")
 	flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed `NUMBER` for choosing the nodes that faults hit")
@@ -74,12 +75,12 @@ func (f *benchFlags) add(flags *pflag.FlagSet) {
 	flags.StringVar(&f.path, "page", "", "write an HTML report with charts to `FILE`")
 	f.reach.add(flags, useThese)
 	group(flags, "Your Redis nodes", func(flags *pflag.FlagSet) {
-		flags.Var(&boundedFlag{&cfg.MaxTTL, 10 * time.Millisecond, time.Hour}, "max-ttl", "the Config.MaxTTL that the nodes' clients use [$REDLOCK_MAX_TTL]")
-		flags.StringVar(&cfg.Deployment, "deployment", "", "the Config.Deployment `NAME` that the nodes' clients use [$REDLOCK_DEPLOYMENT]")
+		flags.Var(&boundedFlag{&cfg.MaxTTL, 10 * time.Millisecond, time.Hour}, "max-ttl", "maximum TTL; must match your clients' Config.MaxTTL [$REDLOCK_MAX_TTL]")
+		flags.StringVar(&cfg.Deployment, "deployment", "", "deployment `NAME`; must match your clients' Config.Deployment [$REDLOCK_DEPLOYMENT]")
 	})
 }
 
-// complete checks the flags, and sets what follows from them.
+// complete validates the flags and fills in the rest of the configuration.
 func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
 	cfg := &f.cfg
 	given := cmd.Flags().Changed
@@ -119,7 +120,7 @@ func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
 	return nil
 }
 
-// completeCurve does the part of complete for --callers, which has other defaults.
+// completeCurve validates --callers and applies its defaults for --hold and --ttl.
 func (f *benchFlags) completeCurve(given func(flag string) bool) error {
 	cfg := &f.cfg
 	cfg.Leases = 100
@@ -132,16 +133,16 @@ func (f *benchFlags) completeCurve(given func(flag string) bool) error {
 	slices.Sort(f.callers)
 	switch {
 	case given("workers"):
-		return errors.New("--callers and --workers both set the number of workers: use one of them")
+		return errors.New("--callers and --workers cannot be used together")
 	case slices.Min(f.callers) < 1 || slices.Max(f.callers) > 100_000:
-		return errors.New("--callers: want numbers from 1 to 100000, such as 10,1000,100000")
+		return errors.New("--callers must list numbers from 1 to 100000, such as 10,1000,100000")
 	case cfg.Duration < cfg.TTL:
 		return fmt.Errorf("--duration %v must be at least --ttl %v, or lost leases would go unnoticed", cfg.Duration, cfg.TTL)
 	}
 	return nil
 }
 
-// nodeFaults reads faults, which must hit nodes.
+// nodeFaults parses faults, and rejects any that do not target nodes.
 func nodeFaults(texts []string) ([]testbed.Fault, error) {
 	var faults []testbed.Fault
 	for _, text := range texts {
@@ -193,8 +194,8 @@ func (f *benchFlags) run(cmd *cobra.Command) (err error) {
 	return errors.Join(err, result.Problem())
 }
 
-// benchProgress shows events, and on a terminal a line with the newest figures. An empty event
-// removes that line.
+// benchProgress prints events. On a terminal it also updates a status line with the latest figures,
+// which an empty event clears.
 func benchProgress(w io.Writer, duration time.Duration) func(bench.Event) {
 	live := isTerminal(w)
 	return func(e bench.Event) {

@@ -1,9 +1,11 @@
 package bench
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
@@ -14,16 +16,16 @@ type Curve struct {
 	Steps       []*Result `json:"steps"` // Load.Workers is the number of callers in each process
 	Interrupted bool      `json:"interrupted"`
 
-	failed error // of the step after the last one
+	failed error // why the step after the last one in Steps failed
 }
 
 // RunCurve measures with each number of callers in turn. If a step fails or ctx is canceled, it
 // returns the steps so far, or an error if there are none.
 func RunCurve(ctx context.Context, cfg Config, callers []int) (*Curve, error) {
 	c := &Curve{}
-	for _, workers := range callers {
+	for i, workers := range callers {
 		cfg.Workers = workers
-		cfg.Notify(Event{Text: plural(workers, "caller")})
+		cfg.Notify(Event{Text: fmt.Sprintf("run %d of %d: %s", i+1, len(callers), plural(workers, "caller"))})
 		result, err := Run(ctx, cfg)
 		if result != nil {
 			c.Steps = append(c.Steps, result)
@@ -40,7 +42,7 @@ func RunCurve(ctx context.Context, cfg Config, callers []int) (*Curve, error) {
 	return c, nil
 }
 
-// Problem says why the curve is a failure; nil when it is none.
+// Problem returns why the curve failed, or nil.
 func (c *Curve) Problem() error {
 	var all []error
 	for _, r := range c.Steps {
@@ -49,7 +51,7 @@ func (c *Curve) Problem() error {
 		}
 	}
 	if c.failed != nil && !c.Interrupted {
-		all = append(all, fmt.Errorf("the next step failed: %w", c.failed))
+		all = append(all, fmt.Errorf("the next run failed: %w", c.failed))
 	}
 	return errors.Join(all...)
 }
@@ -65,21 +67,26 @@ func (c *Curve) Page() *report.Page {
 	lost := c.chart(countAxis, []string{"lost leases"}, func(r *Result) []float64 {
 		return []float64{float64(r.Others.Lost)}
 	})
-	most := c.Steps[len(c.Steps)-1].Load.Workers
+	first, most := c.Steps[0], c.Steps[len(c.Steps)-1].Load.Workers
+	peak := slices.MaxFunc(c.Steps, func(a, b *Result) int { return cmp.Compare(a.PerSecond, b.PerSecond) })
 	return &report.Page{
 		Title: "How locking scales with callers",
-		Lead:  c.Steps[0].setup(c.Steps[0].describeNodes(), "up to "+plural(most, "caller")),
+		Lead: slices.Concat(
+			[]string{fmt.Sprintf("Throughput was highest with %s, at %s locks/s.", plural(peak.Load.Workers, "caller"), report.Grouped(peak.PerSecond))},
+			first.describeLoad("up to "+plural(most, "caller")),
+			first.describeSetup(first.describeNodes()),
+		),
 		Blocks: []report.Block{
-			{Heading: "Throughput", Chart: throughput},
-			{Heading: "Latency", Chart: latency},
-			{Heading: "Lost leases", Chart: lost},
+			{Heading: "Throughput", Text: "Locks acquired and released per second. A caller is a goroutine that locks and unlocks in a loop.", Chart: throughput},
+			{Heading: "Latency", Text: "How long the callers took to acquire a lock, and how long a separate, idle process took to lock a free key.", Chart: latency},
+			{Heading: "Lost leases", Text: "How many long-lived leases were lost while the callers were running in the same process.", Chart: lost},
 			{Heading: "Results", Table: c.table()},
 		},
 		Footer: c.notes(),
 	}
 }
 
-// chart draws figures over the number of callers.
+// chart plots values against the number of callers.
 func (c *Curve) chart(y report.Axis, names []string, values func(*Result) []float64) *report.Chart {
 	callers := func(r *Result) float64 { return float64(r.Load.Workers) }
 	return &report.Chart{
@@ -109,12 +116,12 @@ func (c *Curve) table() *report.Table {
 	return table
 }
 
-// notes explain the table, and tell of errors and faults.
+// notes explain the table, and list errors and faults.
 func (c *Curve) notes() []string {
 	notes := []string{
-		"p50, p99, max: how long the callers waited for a lock.",
-		"Leases lost: out of the leases their process acquired before the load began.",
-		"Idle: how long a separate, idle process took to lock a free key.",
+		"p50, p99 and max are the time that callers took to acquire a lock.",
+		"Leases lost counts long-lived leases that the callers' process already held.",
+		"Idle p50 and p99 are the time that a separate process took to lock a free key.",
 	}
 	for _, r := range c.Steps {
 		for _, text := range r.incidents() {

@@ -10,8 +10,8 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
-// Latency is a histogram, of which JSON has some percentiles in milliseconds. It has the number of
-// latencies in each bucket of 1 %. Bucket N is for about e^(N/100) µs.
+// Latency is a histogram whose buckets are 1% wide: bucket N counts latencies of about e^(N/100) µs.
+// Its JSON form is a few percentiles in milliseconds.
 type Latency map[int]int64
 
 // MarshalJSON implements json.Marshaler.
@@ -39,7 +39,7 @@ func (l Latency) count() (all int64) {
 	return all
 }
 
-// at returns the latency in milliseconds that so many percent do not exceed.
+// at returns a percentile in milliseconds.
 func (l Latency) at(percent float64) float64 {
 	left := percent / 100 * float64(l.count())
 	for _, bucket := range slices.Sorted(maps.Keys(l)) {
@@ -89,5 +89,5 @@ func (l Latency) text(percent float64) string {
 	return short(l.at(percent))
 }
 
-// short writes milliseconds.
+// short formats a number of milliseconds.
 func short(ms float64) string { return report.Short(time.Duration(ms * float64(time.Millisecond))) }

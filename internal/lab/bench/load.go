@@ -3,6 +3,7 @@ package bench
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"strconv"
 	"strings"
@@ -12,34 +13,40 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// Load is what the processes do.
+// Load describes the work that the client processes generate.
 type Load struct {
 	Processes  int           `json:"processes"`
-	Workers    int           `json:"workers"` // of each process; each locks and unlocks in a loop
+	Workers    int           `json:"workers"` // goroutines per process, each locking and unlocking in a loop
 	Keys       Keys          `json:"keys"`
-	Rate       float64       `json:"rate,omitempty"` // locks per second of all workers; 0: no limit
+	Rate       float64       `json:"rate,omitempty"` // total locks per second, or 0 for no limit
 	Hold       time.Duration `json:"hold"`
 	Duration   time.Duration `json:"duration"`
 	TTL        time.Duration `json:"ttl"`
 	MaxTTL     time.Duration `json:"max_ttl"`
 	Deployment string        `json:"deployment,omitempty"`
 	Plain      bool          `json:"plain"`
-	// Leases is how many each process holds during the load, to see whether they are lost.
+	// Leases is the number of long-lived leases that each process holds, to detect whether the load
+	// causes any to be lost.
 	Leases int `json:"leases,omitempty"`
 }
 
-// warmup is how long the workers lock before anything is measured.
+// warmup is how long the workers run before the measurement starts.
 func (l *Load) warmup() time.Duration { return min(time.Second, l.Duration/4) }
 
-// interval is the length of a step in charts.
+// interval is the time between two points of a chart.
 func (l *Load) interval() time.Duration { return max(100*time.Millisecond, l.Duration/100) }
 
-// Keys says what the workers lock: "distinct", each its own key; "one", all the same; "N", one of N
-// keys; "sets:N", N of 100 keys together; "slots:N", a slot of a semaphore for N holders;
-// "readers:N", all the same key, N % of the times as a reader.
+// Keys selects what the workers lock:
+//
+//	distinct   a separate key for each worker
+//	one        the same key
+//	N          one of N keys, chosen at random
+//	sets:N     N of 100 keys at once
+//	slots:N    a slot of a semaphore with N slots
+//	readers:N  the same key, with a read lock N% of the time
 type Keys string
 
-// Parse returns the kind, and N. The kind of "N" is "any".
+// Parse returns the kind of keys and the number N. A bare number has the kind "any".
 func (k Keys) Parse() (kind string, n int, err error) {
 	if k == "distinct" || k == "one" {
 		return string(k), 1, nil
@@ -60,12 +67,29 @@ func (k Keys) Parse() (kind string, n int, err error) {
 	}
 	n, err = strconv.Atoi(number)
 	if err != nil || n < 1 || n > limit {
-		return "", 0, errors.New("want distinct, one, a number of keys up to 1000000, sets:N up to 64, slots:N up to 1000, or readers:N with N from 1 to 100")
+		return "", 0, errors.New("want distinct, one, a number of keys (up to 1000000), sets:N (up to 64), slots:N (up to 1000) or readers:N (a percentage from 1 to 100)")
 	}
 	return kind, n, nil
 }
 
-// newLock returns how a worker locks these keys. worker is its number among those of all processes.
+// describe explains the keys in words, for reports.
+func (k Keys) describe() string {
+	switch kind, n, _ := k.Parse(); {
+	case kind == "distinct":
+		return "a separate key for each worker"
+	case kind == "sets":
+		return fmt.Sprintf("%d of 100 keys at once, chosen at random", n)
+	case kind == "slots":
+		return "a shared semaphore with " + plural(n, "slot")
+	case kind == "readers":
+		return fmt.Sprintf("one shared key, %d%% read locks", n)
+	case n > 1:
+		return "one of " + plural(n, "key") + ", chosen at random"
+	}
+	return "one key shared by all workers"
+}
+
+// newLock returns a worker's lock function. Workers are numbered across all processes.
 func (k Keys) newLock(locker *redlock.Locker, prefix string, worker int) load.Lock {
 	kind, n, _ := k.Parse()
 	random := rand.New(rand.NewPCG(uint64(worker), 0))

@@ -11,31 +11,31 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// meter gathers what happens in a process. It is safe for concurrent use.
+// meter collects the measurements of one process. It is safe for concurrent use.
 type meter struct {
-	leases []*redlock.Lease // that the process holds meanwhile
-	cpu    time.Duration    // that the process had used when the interval began
+	leases []*redlock.Lease // held for the whole run
+	cpu    time.Duration    // CPU time at the start of the interval
 
 	mu      sync.Mutex // guards the fields below
-	begin   time.Time  // of what is measured
+	begin   time.Time  // begin and end bound the measurement
 	end     time.Time
-	now     *Result // of this interval
-	workers []int64 // locks of each
+	now     *Result // the current interval
+	workers []int64 // locks acquired by each worker
 }
 
 func newMeter(workers int) *meter {
 	return &meter{workers: make([]int64, workers), now: newResult(Load{})}
 }
 
-// measure sets what is measured. The rest is not counted, however late the goroutine is that asks
-// for the figures: with many workers it waits for the processor as they do.
+// measure sets the period in which events are counted. The bounds are explicit because the goroutine
+// that collects the results can be scheduled late when there are many workers.
 func (m *meter) measure(begin, end time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.begin, m.end = begin, end
 }
 
-// count calls add, one call at a time, if what happens now is measured.
+// count calls add with m.mu held, unless the current time is outside the measured period.
 func (m *meter) count(add func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -74,7 +74,7 @@ func kindOf(err error) string {
 	return err.Error()
 }
 
-// observer counts what only the library knows: its rounds, and the answers of each node.
+// observer counts what only the library can see: rounds, handoffs and each node's responses.
 func (m *meter) observer() *redlock.Observer {
 	return &redlock.Observer{
 		Locked: func(_ context.Context, l redlock.Locked) {
@@ -91,8 +91,8 @@ func (m *meter) observer() *redlock.Observer {
 	}
 }
 
-// next begins the next interval and returns the result of the one that is over. One goroutine calls
-// it.
+// next starts a new interval and returns the result of the previous one. It must not be called
+// concurrently.
 func (m *meter) next() *Result {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -105,8 +105,8 @@ func (m *meter) next() *Result {
 	return over
 }
 
-// last returns the result of the last interval, with what is known only at the end. waiting is for
-// how long the calls that have no lock yet have waited. Nothing is counted any more.
+// last stops counting and returns the final interval, including the totals that are known only at
+// the end. waiting lists how long each pending Lock call has been blocked.
 func (m *meter) last(waiting []time.Duration) *Result {
 	m.measure(time.Time{}, time.Time{})
 	r := m.next()

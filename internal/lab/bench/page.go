@@ -13,79 +13,108 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// Axes that several charts have.
+// Axes shared by several charts.
 var (
 	countAxis   = report.Axis{Format: report.Grouped[float64]}
 	latencyAxis = report.Axis{Scale: report.Log, Format: short}
 )
 
-const interruptedNote = "The benchmark was interrupted, so these results are partial."
+const (
+	interruptedNote = "The benchmark was interrupted, so these results are partial."
+	percentileText  = "The latency at each percentile: 99% of calls were at least as fast as the value at p99. " +
+		"Both axes are logarithmic. A line stops early if there were too few calls to measure its tail."
+)
+
+var nodeNouns = map[testbed.Kind]string{
+	"":               "existing node",
+	testbed.Docker:   "Redis container",
+	testbed.Process:  "redis-server process",
+	testbed.Embedded: "in-memory node",
+}
 
 // Page presents the result with charts.
 func (r *Result) Page() *report.Page {
 	return &report.Page{
-		Title: "What a lock costs",
-		Lead:  append([]string{report.Grouped(r.PerSecond) + " locks/s"}, r.setup(r.describeNodes(), plural(r.Load.Workers, "worker"))...),
+		Title: "Lock latency and throughput",
+		Lead: slices.Concat(
+			[]string{report.Grouped(r.PerSecond) + " locks/s"},
+			r.describeLoad(plural(r.Load.Workers, "worker")),
+			r.describeSetup(r.describeNodes()),
+		),
 		Blocks: []report.Block{
-			{Heading: "Latency", Table: r.latencyTable()},
+			{
+				Heading: "Latency",
+				Text:    "How long it took to acquire and to release a lock. Lock latency includes any time spent waiting for another holder.",
+				Table:   r.latencyTable(),
+			},
 			{
 				Heading: "Latency by percentile",
+				Text:    percentileText,
 				Chart:   percentileChart([]report.Line{r.Lock.percentiles("lock"), r.Unlock.percentiles("unlock")}),
 			},
-			{Heading: "Lock latency over time", Chart: r.latencyChart()},
-			{Heading: "Throughput over time", Chart: r.throughputChart()},
+			{Heading: "Lock latency over time", Text: "The median and the 99th percentile of the time to acquire a lock.", Chart: r.latencyChart()},
+			{Heading: "Throughput over time", Text: "Locks acquired and released per second, by all workers combined.", Chart: r.throughputChart()},
 			{Heading: "Memory over time", Text: "Total memory of the client processes.", Chart: r.memoryChart()},
 			{
 				Heading: "Nodes",
-				Text:    "How each node answered, and how quickly. A node usually refuses because another client holds the key.",
-				Table:   r.nodeTable(),
+				Text: "How each node responded to requests, and its response time. A refusal usually means that another client held the key. " +
+					"A failure is an error or a timeout.",
+				Table: r.nodeTable(),
 			},
 		},
 		Footer: r.notes(),
 	}
 }
 
-func (r *Result) describeNodes() string {
-	switch {
-	case r.Layout != testbed.Independent:
-		return testbed.Spec{Kind: r.Kind, Layout: r.Layout}.Describe()
-	case r.Kind == "":
-		return plural(len(r.Nodes), "existing node")
-	}
-	return fmt.Sprintf("%s (%s)", setupName(len(r.Nodes), r.Scenario), r.Kind.Plural())
-}
-
-// setup describes what was measured: the nodes, the load and the machine.
-func (r *Result) setup(nodes, workers string) []string {
+// describeLoad says what the workers did.
+func (r *Result) describeLoad(workers string) []string {
 	l := &r.Load
-	if r.Nodes[0].Version != "" {
-		nodes += ", version " + r.Nodes[0].Version
-	}
-	if r.Kind != "" && r.Kind != testbed.Embedded && r.Layout == testbed.Independent {
-		nodes += ", appendfsync always"
-	}
-	lines := []string{"Nodes: " + nodes}
-	if len(r.RTT) > 0 {
-		var times []string
-		for _, ms := range r.RTT {
-			times = append(times, short(ms))
-		}
-		lines = append(lines, "Simulated round-trip times: "+strings.Join(times, ", "))
-	}
 	if l.Processes > 1 {
 		workers += " in each of " + plural(l.Processes, "process")
 	}
-	workers += fmt.Sprintf(" for %s, keys %s, TTL %v", short(r.Seconds*1000), l.Keys, l.TTL)
+	pace := "as fast as possible"
 	if l.Rate > 0 {
-		workers += fmt.Sprintf(", target rate %g locks/s", l.Rate)
+		pace = fmt.Sprintf("at a target rate of %s locks/s", strconv.FormatFloat(l.Rate, 'f', -1, 64))
 	}
+	locks := fmt.Sprintf("Locks: %s; TTL %v", l.Keys.describe(), l.TTL)
 	if l.Hold > 0 {
-		workers += fmt.Sprintf(", each lock held for %v", l.Hold)
+		locks += fmt.Sprintf("; held for %v", l.Hold)
 	}
 	if l.Plain {
-		workers += ", plain mode"
+		locks += "; plain mode"
 	}
-	return append(lines, "Load: "+workers, "Machine: "+r.Machine+", "+r.Started.Format(time.DateTime))
+	return []string{fmt.Sprintf("Load: %s locking and unlocking %s for %s", workers, pace, short(r.Seconds*1000)), locks}
+}
+
+func (r *Result) describeNodes() string {
+	if r.Layout != testbed.Independent {
+		return testbed.Spec{Kind: r.Kind, Layout: r.Layout}.Describe()
+	}
+	return plural(len(r.Nodes), nodeNouns[r.Kind])
+}
+
+// describeSetup says where the benchmark ran: the nodes, their round-trip times and the machine.
+func (r *Result) describeSetup(nodes string) []string {
+	switch version := r.Nodes[0].Version; {
+	case r.Kind == testbed.Embedded:
+		nodes += " (slower than real Redis)"
+	case version == "": // the node did not respond
+	case r.Kind != "" && r.Layout == testbed.Independent:
+		nodes += " (version " + version + ", appendfsync always)"
+	default:
+		nodes += " (version " + version + ")"
+	}
+	lines := []string{"Nodes: " + nodes}
+	var times []string
+	for _, ms := range r.RTT {
+		times = append(times, short(ms))
+	}
+	if len(times) == 1 {
+		lines = append(lines, "Simulated round-trip time: "+times[0]+" to every node")
+	} else if len(times) > 1 {
+		lines = append(lines, "Simulated round-trip times: "+strings.Join(times, ", "))
+	}
+	return append(lines, "Machine: "+r.Machine+", "+r.Started.Format(time.DateTime))
 }
 
 func (r *Result) latencyTable() *report.Table {
@@ -138,7 +167,7 @@ func (r *Result) memoryChart() *report.Chart {
 	})
 }
 
-// chart draws figures over time, with the faults behind them.
+// chart plots values over time, and shades the periods with faults.
 func (r *Result) chart(y report.Axis, names []string, values func(Point) []float64) *report.Chart {
 	seconds := func(v float64) string { return fmt.Sprintf("%g s", math.Round(v*100)/100) }
 	c := &report.Chart{
@@ -157,7 +186,7 @@ func (r *Result) chart(y report.Axis, names []string, values func(Point) []float
 	return c
 }
 
-// secondsAt returns how far the run was at t.
+// secondsAt converts t to seconds since the measurement started.
 func (r *Result) secondsAt(t time.Time) float64 { return t.Sub(r.Started).Seconds() }
 
 // notes returns the figures that don't fit a table.
@@ -165,15 +194,19 @@ func (r *Result) notes() []string {
 	var notes []string
 	note := func(format string, args ...any) { notes = append(notes, fmt.Sprintf(format, args...)) }
 	if r.Locks > 0 {
-		note("The client used %s of CPU time per lock and %d MB of memory at the end.", short(r.CPU/1000), r.Memory>>20)
+		note("Clients used %s of CPU time per lock, and %s MB of memory at the end.", short(r.CPU/1000), report.Grouped(int64(r.Memory>>20)))
 	}
 	if r.Load.Keys != "distinct" && r.Locks > 0 {
-		note("%.0f%% of locks were handed off within a process.", 100*float64(r.Handoffs)/float64(r.Locks))
-		note("A lock took %.2f rounds of requests to the nodes on average.", float64(r.Rounds)/float64(r.Locks))
-		note("Each worker got %s to %s locks.", report.Grouped(r.Fewest), report.Grouped(r.Most))
+		note("%.0f%% of locks were handed off between workers in the same process.", 100*float64(r.Handoffs)/float64(r.Locks))
+		note("On average, a lock needed %.2f rounds of requests to the nodes.", float64(r.Rounds)/float64(r.Locks))
+		if r.Fewest == r.Most {
+			note("Each worker acquired %s.", plural(r.Most, "lock"))
+		} else {
+			note("Each worker acquired between %s and %s locks.", report.Grouped(r.Fewest), report.Grouped(r.Most))
+		}
 	}
 	if r.Unfinished > 0 {
-		note("At the end, %s had been waiting for more than %v.", plural(r.Unfinished, "call"), unfinishedAfter)
+		note("When the run ended, %s had been waiting for more than %v. Lock latency includes that wait.", plural(r.Unfinished, "call"), unfinishedAfter)
 	}
 	notes = append(notes, r.incidents()...)
 	if r.Interrupted {
@@ -189,7 +222,7 @@ func (r *Result) incidents() []string {
 		all = append(all, fmt.Sprintf("%s failed: %s", plural(r.Errors[text], "call"), text))
 	}
 	for _, f := range r.Faults {
-		all = append(all, fmt.Sprintf("Fault %s, from %.2fs to %.2fs", faultText(f), r.secondsAt(f.Started), r.secondsAt(f.Over)))
+		all = append(all, fmt.Sprintf("Injected %s from %.2fs to %.2fs", faultText(f), r.secondsAt(f.Started), r.secondsAt(f.Over)))
 	}
 	return all
 }

@@ -31,6 +31,14 @@ func (s Scenario) String() string {
 	return "healthy"
 }
 
+// condition describes the state of the nodes for people. Nodes that faults hit are not healthy.
+func condition(s Scenario, faults int) string {
+	if faults > 0 {
+		return "faults injected"
+	}
+	return s.String()
+}
+
 // roundTrip returns the simulated round-trip time of a node, or 0 if it has none.
 func (c *Config) roundTrip(node int) (rtt time.Duration) {
 	if len(c.RTT) > 0 {

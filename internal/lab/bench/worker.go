@@ -14,15 +14,15 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// task is what a process is started with.
+// task is the configuration sent to a client process.
 type task struct {
 	Load
 	testbed.Route
 	Process int
-	Prefix  string // of all keys
+	Prefix  string // shared by all keys of the run
 }
 
-// Work is the main function of a process of the load.
+// Work is the main function of a client process.
 func Work(pipe *testbed.Pipe) error {
 	var t task
 	if err := pipe.Receive(&t); err != nil {
@@ -59,7 +59,7 @@ func Work(pipe *testbed.Pipe) error {
 		}
 	}()
 	err = t.run(ctx, locker, m, start, func(r *Result) error {
-		var message bytes.Buffer // gob has the histograms, of which JSON shows some percentiles
+		var message bytes.Buffer // gob preserves the histograms, which JSON reduces to percentiles
 		_ = gob.NewEncoder(&message).Encode(r)
 		return pipe.Send(message.Bytes())
 	})
@@ -81,14 +81,14 @@ func (t *task) locker(o *redlock.Observer) (*redlock.Locker, error) {
 	return t.Route.Dial(nil, cfg)
 }
 
-// hold acquires the leases that the process holds meanwhile.
+// hold acquires the long-lived leases.
 func (t *task) hold(ctx context.Context, locker *redlock.Locker) ([]*redlock.Lease, error) {
 	return load.LockMany(t.Leases, func(number int) (*redlock.Lease, error) {
 		return locker.Lock(ctx, fmt.Sprintf("%sheld/%d/%d", t.Prefix, t.Process, number))
 	})
 }
 
-// run locks from start on, and sends what it measures from the end of the warm-up on.
+// run generates load beginning at start, and sends a result for each interval after the warm-up.
 func (t *task) run(ctx context.Context, locker *redlock.Locker, m *meter, start time.Time, send func(*Result) error) error {
 	begin := start.Add(t.warmup())
 	end := begin.Add(t.Duration)
@@ -105,7 +105,7 @@ func (t *task) run(ctx context.Context, locker *redlock.Locker, m *meter, start 
 		}
 	}
 	testbed.Sleep(ctx, time.Until(end))
-	// Sent before the workers end: with many calls under way, that can take longer than the run.
+	// Send before stopping the workers, which can take longer than the run if many calls are in flight.
 	return send(m.last(workers.Waiting()))
 }
 

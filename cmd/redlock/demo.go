@@ -21,14 +21,14 @@ func newDemo() *cobra.Command {
 	asJSON := false
 	cmd := &cobra.Command{
 		Use:   "demo",
-		Short: "Watch a lock survive its nodes",
+		Short: "Watch a lock survive node failures",
 		Args:  noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if nodes.Layout != testbed.Independent {
-				return fmt.Errorf("the demo has independent masters: try redlock chaos %s", nodes.Layout)
+				return fmt.Errorf("the demo runs only on independent nodes: try redlock chaos %s", nodes.Layout)
 			}
 			chooseKind(cmd, &nodes)
-			preset, _ := chaos.Find("demo") // there is one
+			preset, _ := chaos.Find("demo") // always exists
 			ctx, stop := context.WithCancelCause(cmd.Context())
 			defer stop(nil)
 			out := bufio.NewWriter(cmd.OutOrStdout())
@@ -45,7 +45,7 @@ func newDemo() *cobra.Command {
 				Command: "redlock demo --nodes " + cmd.Flags().Lookup("nodes").Value.String(),
 				Notify: func(e chaos.Event) {
 					show(e)
-					if err := out.Flush(); err != nil { // as into a pipe that was closed
+					if err := out.Flush(); err != nil { // for example, because the pipe was closed
 						stop(err)
 					}
 				},
@@ -63,25 +63,27 @@ func newDemo() *cobra.Command {
 	}
 	cmd.Flags().SortFlags = false
 	cmd.Flags().Var((*nodesFlag)(&nodes), "nodes", nodesUsage)
-	cmd.Flags().BoolVar(&asJSON, "json", false, "print each event as a JSON object, and the verdict as the last one")
+	cmd.Flags().BoolVar(&asJSON, "json", false, "print one JSON object per event, followed by the verdict")
 	return cmd
 }
 
-// story tells the demo in plain text.
+// story narrates the demo in plain text.
 type story struct {
 	out     io.Writer
 	paint   palette
 	nodes   testbed.Spec
-	killed  int  // nodes
-	refused bool // an error was printed in full
-	up      bool // the clients have begun
+	killed  int  // number of nodes that are down
+	refused bool // a lock error has been printed in full
+	up      bool // the clients have started
 }
 
-// names are those of the demo's clients, by number.
+// names maps client numbers to names of equal width.
 var names = map[int]string{1: "ann", 2: "ben", 3: "cy ", 5: "dan"}
 
 func (s *story) begin() {
-	fmt.Fprintf(s.out, "Starting %d %s.\nann, ben and cy take turns on the key orders/42. dan keeps the key leader.\nAll are processes of their own.\n", s.nodes.Nodes, s.nodes.Kind.Plural())
+	fmt.Fprintf(s.out, "Starting %d %s.\n", s.nodes.Nodes, s.nodes.Kind.Plural())
+	fmt.Fprintln(s.out, "Four clients run as separate processes. ann, ben and cy take turns locking the")
+	fmt.Fprintln(s.out, `key "orders/42", while dan holds a long-lived lock on "leader".`)
 }
 
 func (s *story) title(format string, args ...any) {
@@ -109,18 +111,22 @@ func (s *story) fault(e chaos.Event) {
 	if e.Over {
 		if s.killed > 0 {
 			s.killed = 0
-			s.title("The nodes start again. They may have forgotten locks, so they wait at first.")
+			s.title("Restarting the nodes. They refuse new locks until any they lost have expired.")
 		}
-		s.line(e.At, "%s", s.paint.good(chaos.Target(e.Fault)+" back"))
+		s.line(e.At, "%s", s.paint.good(chaos.Target(e.Fault)+" restarted"))
 		return
 	}
 	s.killed += len(e.Fault.Nodes)
 	if left := s.nodes.Nodes - s.killed; left > s.nodes.Nodes/2 {
-		s.title("%d nodes are killed: %d of %d still decide.", s.killed, left, s.nodes.Nodes)
+		victims := "1 node"
+		if s.killed > 1 {
+			victims = fmt.Sprintf("%d nodes", s.killed)
+		}
+		s.title("Killing %s. %d of %d is still a majority, so locking continues.", victims, left, s.nodes.Nodes)
 	} else {
-		s.title("One more is killed: %d of %d are not enough.", left, s.nodes.Nodes)
+		s.title("Killing one more node. %d of %d is not a majority, so locking stops.", left, s.nodes.Nodes)
 	}
-	s.line(e.At, "%s", s.paint.bad("kill "+chaos.Target(e.Fault)))
+	s.line(e.At, "%s", s.paint.bad(chaos.Target(e.Fault)+" killed"))
 }
 
 func (s *story) attempt(at time.Duration, a *history.Attempt) {
@@ -129,13 +135,13 @@ func (s *story) attempt(at time.Duration, a *history.Attempt) {
 	case a.Own && !a.Wait: // the demo does not show these
 	case a.Error != "" && !s.refused:
 		s.refused = true
-		s.line(at, "%s gets no lock in %s, and the error says why:", name, report.Short(a.Returned-a.Called))
+		s.line(at, "%s gave up after %s, with this error:", name, report.Short(a.Returned-a.Called))
 		fmt.Fprint(s.out, entry("          ", plain, a.Error))
 	case a.Error != "":
-		s.line(at, "%s gets no lock in %s", name, report.Short(a.Returned-a.Called))
+		s.line(at, "%s gave up after %s", name, report.Short(a.Returned-a.Called))
 	case a.Ended == 0:
-		s.line(at, "%s holds %s, fence %d, after %s", name, a.Keys[0], a.Fence, report.Short(a.Returned-a.Called))
+		s.line(at, "%s acquired %s in %s, fencing token %d", name, a.Keys[0], report.Short(a.Returned-a.Called), a.Fence)
 	case a.Lost:
-		s.line(at, "%s %s", name, s.paint.bad("learns that its lease on "+a.Keys[0]+" is lost, in time"))
+		s.line(at, "%s %s", name, s.paint.bad("was notified that the lock on "+a.Keys[0]+" is lost"))
 	}
 }

@@ -44,9 +44,9 @@ func TestStory(t *testing.T) {
 	fits(t, out.String())
 	rest := out.String()
 	for _, want := range []string{
-		"All 5 nodes are up.\n", "ann holds orders/42, fence 7, after 1ms\n",
-		"2 nodes are killed: 3 of 5 still decide.\n", "kill nodes 1, 4\n", "One more is killed: 2 of 5 are not enough.\n",
-		"ben gets no lock in 1s, and the error says why:\n", "dan learns that its lease on leader is lost", "The nodes start again", "node 3 back\n",
+		"All 5 nodes are up.\n", "ann acquired orders/42 in 1ms, fencing token 7\n",
+		"Killing 2 nodes. 3 of 5 is still a majority", "nodes 1, 4 killed\n", "Killing one more node. 2 of 5 is not a majority",
+		"ben gave up after 1s, with this error:\n", "dan was notified that the lock on leader is lost", "Restarting the nodes", "node 3 restarted\n",
 	} {
 		_, after, found := strings.Cut(rest, want)
 		if !found {

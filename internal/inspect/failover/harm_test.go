@@ -20,7 +20,7 @@ import (
 
 // This file tests what a planned failover does to the other programs on the same servers.
 
-// cast names the servers of a world by their part in the next failover.
+// cast names the servers of a world by their role in the next failover.
 type cast struct {
 	old, next, replica *testbed.Server
 	leader             *testbed.Server
@@ -99,7 +99,7 @@ func needsHarm(t *testing.T) {
 	}
 }
 
-// Slow processes and lost connections cost no acknowledged write. Without -harm, this is a sample.
+// Slow processes and lost connections lose no acknowledged write. Without -harm, only a sample runs.
 func TestTroubleLosesNoWrite(t *testing.T) {
 	t.Parallel()
 	type trouble struct {
@@ -165,7 +165,7 @@ func TestTroubleLosesNoWrite(t *testing.T) {
 }
 
 // A master that takes 4 MB of writes a second fails over without a full sync, with the default backlog.
-// The program listens to a Sentinel that does not lead, as two of three processes do.
+// The program subscribes to a Sentinel other than the leader, as two out of three processes would.
 func TestBusyMaster(t *testing.T) {
 	needsHarm(t)
 	w := newWorld(t, quick, "--appendonly", "no", "--repl-backlog-size", "1mb")
@@ -241,7 +241,7 @@ func TestNewMasterDiesAndReturns(t *testing.T) {
 	}
 }
 
-// slowLink returns the port of a proxy to addr, which lets addr send that many bytes a second.
+// slowLink returns the port of a proxy to addr, which limits addr to sending rate bytes per second.
 func (w *world) slowLink(addr string, rate int) int {
 	port, err := testbed.FreePort()
 	if err != nil {

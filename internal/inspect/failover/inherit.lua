@@ -1,26 +1,26 @@
--- inherit: replaces the restart wait of a promoted master by what was left of the old master's wait,
--- which is usually nothing. It is sent only after proof.go has found that no write was lost. It
--- follows causes.lua.
+-- inherit: replaces a promoted master's restart wait with the remainder of the old master's wait,
+-- which is usually zero. It is sent only after proof.go has established that no write was lost, and
+-- is appended to causes.lua.
 --
 -- KEYS   1  quorumlock:meta
 --        2  quorumlock:nodes
---        3  quorumlock:failover, the mark
--- ARGV   1  the value that the command has stored as the mark, on the old master
---        2  the old master's quorumlock:meta at the moment when it became a replica
+--        3  quorumlock:failover, the marker
+-- ARGV   1  the marker value that the command stored on the old master
+--        2  the old master's quorumlock:meta at the moment of its demotion
 --        3  its quorumlock:nodes at that moment
 --        4  its INFO at that moment
---        5  the INFO of this server that the proof has used
---        6  by how many µs this server's clock may be ahead
---        7  for how many µs this server has to wait because of that
+--        5  this server's INFO, as used in the proof
+--        6  how far this server's clock may be ahead, in µs
+--        7  how long this server must wait as a result, in µs
 --
--- Replies '' if it has stored the meta key, and otherwise why it has not.
+-- Replies '' if it stored the meta key, and otherwise the reason why it did not.
 --
 -- Rules:
---   R6  The promotion is the only cause of a wait that the proof excuses. So no other cause may have
---       been pending on the old master, and none may have arisen here since the proof. Clients may
---       have begun a wait already, and the meta key does not say why: the script looks for the causes
---       themselves. So it ends no later wait, however late it arrives. A flush leaves no trace once a
---       client has set the node up again, except that the mark is gone.
+--   R6  The proof excuses only the wait caused by the promotion. No other cause may have been pending
+--       on the old master, and none may have arisen here since the proof. Clients may already have
+--       started a wait, and the meta key does not record why, so the script checks for the causes
+--       directly. It therefore never cancels a later wait, however long it is delayed. Once a client
+--       has reinitialized the node, the missing marker is the only evidence of a flush.
 local mark, last_meta, last_nodes = ARGV[1], ARGV[2], ARGV[3]
 local old_master, proved = server_of(ARGV[4]), server_of(ARGV[5])
 local lead, lead_wait = tonumber(ARGV[6]), tonumber(ARGV[7])

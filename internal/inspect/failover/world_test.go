@@ -22,7 +22,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file has the real servers of the tests, and the programs that use them.
+// This file sets up the real servers for the tests, and the programs that use them.
 
 func TestMain(m *testing.M) {
 	logging.Disable()
@@ -46,7 +46,7 @@ func startBed(t *testing.T, spec testbed.Spec) *testbed.Bed {
 	return bed
 }
 
-// world is a master, two replicas and three Sentinels with the logins of the manual, set up as a node.
+// world is a master, two replicas and three Sentinels with the manual's users, initialized as a node.
 type world struct {
 	*testing.T
 	bed   *testbed.Bed
@@ -127,7 +127,7 @@ func (w *world) named(sentinel *testbed.Server) string {
 	return net.JoinHostPort(addr[0], addr[1])
 }
 
-// views returns what the living Sentinels know.
+// views returns the views of the running Sentinels.
 func (w *world) views() []sentinel.View { return w.survey().Views }
 
 func (w *world) survey() sentinel.Survey {
@@ -190,8 +190,8 @@ type figures struct {
 	failedRequests, leasesLost, ranTwice int
 }
 
-// users are two processes that lock, and another program that writes. A second holder or a fence that
-// falls fails the test.
+// users are two processes that lock, and another program that writes. The test fails if a key has a second
+// holder or a fencing token decreases.
 type users struct {
 	w       *world
 	lockers [2]*redlock.Locker
@@ -209,7 +209,7 @@ type users struct {
 
 const programKey = "written"
 
-// startUsers starts that many long leases, and a request and a write after each gap.
+// startUsers acquires longLeases leases, and then sends a lock request and a write every gap.
 func (w *world) startUsers(longLeases int, gap time.Duration) *users {
 	u := &users{
 		w: w, lockers: [2]*redlock.Locker{w.dial(), w.dial()},
@@ -230,7 +230,7 @@ func (w *world) startUsers(longLeases int, gap time.Duration) *users {
 	for i := range longLeases {
 		held.Add(1)
 		u.running.Go(func() { u.hold(ctx, i, sync.OnceFunc(held.Done)) })
-		time.Sleep(redlock.DefaultTTL / 3 / time.Duration(longLeases)) // Their extends fall on all moments.
+		time.Sleep(redlock.DefaultTTL / 3 / time.Duration(longLeases)) // Spread the renewals evenly over time.
 	}
 	held.Wait()
 	u.every(ctx, gap, u.request)
@@ -280,10 +280,10 @@ func (u *users) unlock(lease *redlock.Lease) {
 			delete(u.holders, lease.Key())
 		}
 	})
-	_ = lease.Unlock(u.w.Context()) // A key that stays behind shows as a time without locks.
+	_ = lease.Unlock(u.w.Context()) // A leftover key shows up as a period without locks.
 }
 
-// hold keeps a lease, and takes it again when it is lost.
+// hold holds a lease, and reacquires it if it is lost.
 func (u *users) hold(ctx context.Context, i int, held func()) {
 	defer held()
 	for {

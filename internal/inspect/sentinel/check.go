@@ -10,12 +10,12 @@ import (
 	"github.com/quorumlock/quorumlock/internal/access"
 )
 
-// This file judges a survey. It does no I/O.
+// This file evaluates a survey. It does no I/O.
 
-// ErrStuck is wrapped by the error for a Sentinel that [View.IsStuck].
+// ErrStuck is wrapped by the error that reports a stuck Sentinel. See [View.IsStuck].
 var ErrStuck = errors.New("is stuck in a failover to a server that is down")
 
-// Majority returns how many Sentinels are a majority of all that any of them knows.
+// Majority returns the size of a majority, based on the largest number of Sentinels that any of them knows.
 func (s Survey) Majority() int {
 	count := len(s.Views)
 	for _, v := range s.Views {
@@ -24,13 +24,13 @@ func (s Survey) Majority() int {
 	return count/2 + 1
 }
 
-// CheckMajority returns an error unless a majority of the Sentinels answered.
+// CheckMajority returns an error unless a majority of the Sentinels responded.
 func (s Survey) CheckMajority() (err error) {
 	if len(s.Views) >= s.Majority() {
 		return nil
 	}
 	if len(s.Views) > 0 {
-		err = fmt.Errorf("only %d of the Sentinels answer, and a majority is %d: %s", len(s.Views), s.Majority(), s.Views[0].missingAdvice())
+		err = fmt.Errorf("too few Sentinels responded (%d, but a majority is %d): %s", len(s.Views), s.Majority(), s.Views[0].missingAdvice())
 	}
 	if len(s.Silent) > 0 {
 		err = errors.Join(err, s.Silent[0].Err)
@@ -38,46 +38,47 @@ func (s Survey) CheckMajority() (err error) {
 	return err
 }
 
-// CheckAtRest returns an error unless the Sentinels agree on the master and none of them would
+// CheckSettled returns an error unless the Sentinels agree on the master and none of them would
 // disturb a failover.
 //
 // A Sentinel demotes a replica that reports itself as a master, unless the role changed within the
 // last 8 s. That grace period is what lets another Sentinel's failover through. But Sentinels read
 // roles only every 10 s. One that last saw a former master as a master sees no change when that
 // server is promoted again, and undoes the promotion at once.
-func (s Survey) CheckAtRest() error {
+func (s Survey) CheckSettled() error {
 	if i := slices.IndexFunc(s.Views, View.IsStuck); i >= 0 {
 		v := s.Views[i]
-		return fmt.Errorf("the Sentinel %s %w: as soon as the other Sentinels name %s as the master again, run SENTINEL RESET %s on it, "+
-			"and keep that server down until then; if they name another master, it recovers by itself", v.Addr, ErrStuck, v.Master.Addr(), v.Master["name"])
+		return fmt.Errorf("the Sentinel at %s %w: keep that server down until the other Sentinels report %s as the master again, "+
+			"then run SENTINEL RESET %s on the stuck Sentinel; if they report a different master, no action is needed",
+			v.Addr, ErrStuck, v.Master.Addr(), v.Master["name"])
 	}
 	for _, v := range s.Views {
 		switch first := s.Views[0]; {
 		case v.Master.Has("failover_in_progress"):
-			return fmt.Errorf("the Sentinel %s is in a failover", v.Addr)
+			return fmt.Errorf("the Sentinel at %s has a failover in progress", v.Addr)
 		case v.Master.Addr() != first.Master.Addr():
-			return fmt.Errorf("the Sentinel %s names the master %s, and %s names %s", first.Addr, first.Master.Addr(), v.Addr, v.Master.Addr())
+			return fmt.Errorf("the Sentinel at %s reports %s as the master, but the one at %s reports %s", first.Addr, first.Master.Addr(), v.Addr, v.Master.Addr())
 		case !v.Master.Reachable():
-			return fmt.Errorf("the Sentinel %s cannot reach the master %s", v.Addr, v.Master.Addr())
+			return fmt.Errorf("the Sentinel at %s cannot reach the master %s", v.Addr, v.Master.Addr())
 		}
 		for _, replica := range v.Replicas {
 			if replica["role-reported"] == "master" && isAlive(replica) {
-				return fmt.Errorf("the Sentinel %s has not seen yet that %s is a replica", v.Addr, replica.Addr())
+				return fmt.Errorf("the Sentinel at %s has not yet noticed that %s is a replica", v.Addr, replica.Addr())
 			}
 		}
 	}
 	return nil
 }
 
-// Disputes reports whether a Sentinel names a master other than addr. A Sentinel that leads a failover
+// Disputes reports whether a Sentinel considers a server other than addr the master. A failover's leader
 // does not count, because it reports the old master until it has reconfigured all replicas.
 func (s Survey) Disputes(addr string) bool {
 	return slices.ContainsFunc(s.Views, func(v View) bool { return !v.Master.Has("failover_in_progress") && v.Master.Addr() != addr })
 }
 
 // CheckElection returns an error unless every Sentinel could win an election and then promote a
-// replica. It counts votes as SENTINEL CKQUORUM does, which a client's user may not run. While a Sentinel is
-// down, the others also need that many votes to spare.
+// replica. It counts votes in the same way as SENTINEL CKQUORUM, which a client's user is not allowed to
+// run. If a Sentinel is already down, the election must still be possible after losing spare more.
 func (s Survey) CheckElection(spare int) error {
 	for _, v := range s.Views {
 		known, usable := 1+len(v.Peers), 1
@@ -89,31 +90,31 @@ func (s Survey) CheckElection(spare int) error {
 		quorum, _ := strconv.Atoi(v.Master["quorum"])
 		switch need := max(quorum, known/2+1); {
 		case v.Tilted:
-			return fmt.Errorf("the Sentinel %s is in TILT mode, which lasts for 30s after a stall or a clock change", v.Addr)
+			return fmt.Errorf("the Sentinel at %s is in TILT mode, which lasts for 30s after a stall or a clock change", v.Addr)
 		case v.Peers == nil && v.Denied != nil: // The votes are unknown.
 		case usable < need || (usable < known && usable-spare < need):
-			return fmt.Errorf("the Sentinel %s reaches %d of the %d Sentinels it knows, and an election needs %d: %s", v.Addr, usable, known, need, v.missingAdvice())
+			return fmt.Errorf("the Sentinel at %s can reach %d of the %d Sentinels it knows, but an election needs %d: %s", v.Addr, usable, known, need, v.missingAdvice())
 		}
 		if len(v.Candidates()) == 0 {
-			return fmt.Errorf("the Sentinel %s knows no replica that it may promote", v.Addr)
+			return fmt.Errorf("the Sentinel at %s has no replica that it can promote", v.Addr)
 		}
 	}
 	return nil
 }
 
 func (v View) missingAdvice() string {
-	return fmt.Sprintf("start the others; if they are gone for good, run SENTINEL RESET %s on each Sentinel, 30s apart", v.Master["name"])
+	return fmt.Sprintf("start the missing Sentinels; if they were removed permanently, run SENTINEL RESET %s on each Sentinel, 30s apart", v.Master["name"])
 }
 
-// IsStuck reports whether the Sentinel leads a failover whose new master has died. Sentinel never
+// IsStuck reports whether the Sentinel is leading a failover whose new master has died. Sentinel never
 // times out such a failover, and misses the next one if that leads back to the old master.
 func (v View) IsStuck() bool {
 	return slices.ContainsFunc(v.Replicas, func(r access.Instance) bool { return r.Has("promoted") && r.Has("s_down") })
 }
 
-// NeedsReset reports whether v is stuck and another Sentinel has since gone back to the old master.
-// If the dead server returned now, v would make the current master its replica. An earlier reset would
-// leave v naming the old master in the epoch in which the others name the new one.
+// NeedsReset reports whether v is stuck and another Sentinel has since failed back to the old master.
+// If the dead server returned now, v would make the current master its replica. Resetting v any earlier
+// would leave it reporting the old master for the epoch in which the others report the new one.
 func (s Survey) NeedsReset(v View) bool {
 	return v.IsStuck() && slices.ContainsFunc(s.Views, func(other View) bool {
 		return !other.Master.Has("failover_in_progress") && other.Master.Addr() == v.Master.Addr() &&
@@ -121,14 +122,14 @@ func (s Survey) NeedsReset(v View) bool {
 	})
 }
 
-// Candidates returns the replicas that the Sentinel may promote.
+// Candidates returns the replicas that the Sentinel is able to promote.
 func (v View) Candidates() []access.Instance {
 	return slices.DeleteFunc(slices.Clone(v.Replicas), func(r access.Instance) bool {
 		return !r.Reachable() || !isAlive(r) || r["slave-priority"] == "0" || r["runid"] == ""
 	})
 }
 
-// isAlive reports whether an instance has answered within 5 s, which Sentinel requires of a replica
+// isAlive reports whether an instance has responded in the last 5 s, which Sentinel requires of a replica
 // before promoting it. The flags alone are not enough: s_down takes 30 s by default, and disconnected
 // is cleared during every connection attempt.
 func isAlive(i access.Instance) bool {

@@ -92,7 +92,7 @@ func (s *site) restartMachine(server *machine) {
 			shutDown(pod...)
 			s.wantNotReady(server, "refused")
 			other := without(s.servers(), pod)[0]
-			s.wantNotReady(other, "1 of its 2 replicas")
+			s.wantNotReady(other, "in sync (1 of 2)")
 			s.wantOnlyBrokenCanStop(restartGroup, server, other)
 			boot(server)
 			s.exits(0, "until redlock status --ready "+other.addr()+" | grep -q Sentinel; do sleep 0.2; done")
@@ -136,7 +136,7 @@ func (s *site) wantNotReady(server *machine, why string) {
 // healthy one has to keep running in the meantime.
 func (s *site) wantOnlyBrokenCanStop(procedure string, broken, healthy *machine) {
 	s.t.Helper()
-	s.wantOutput(s.exits(0, s.commandsOf(procedure, 1)+s.commandsOf(procedure, 2), broken.as()...), "may be stopped now")
+	s.wantOutput(s.exits(0, s.commandsOf(procedure, 1)+s.commandsOf(procedure, 2), broken.as()...), "can be stopped now")
 	s.wantOutput(s.exits(1, "redlock status --can-stop "+healthy.addr()), "must keep running")
 }
 

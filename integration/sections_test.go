@@ -11,7 +11,7 @@ func setReplicas(s *site) {
 		func(*step) {
 			host, port, _ := strings.Cut(s.nodes[0].addr(), ":")
 			s.nodes[0].must("CONFIG", "SET", "repl-diskless-sync-delay", "0")
-			s.wantOutput(s.exits(1, "redlock nodes set --replicas 2"), "has 0 replicas")
+			s.wantOutput(s.exits(1, "redlock nodes set --replicas 2"), "too few replicas are connected (0,")
 			startEmpty(s.numbers(2, 3)...)
 			for _, replica := range s.numbers(2, 3) {
 				replica.must("CONFIG", "SET", "masteruser", "admin")

@@ -11,7 +11,7 @@ import (
 // Sentinel groups and clusters.
 func TestCanStop(t *testing.T) {
 	inWorld(t, func(w *world) {
-		w.expect(w.run("status", "--can-stop", "a"), exitPass, "may be stopped now")
+		w.expect(w.run("status", "--can-stop", "a"), exitPass, "can be stopped now")
 		w.expect(w.run("status", "--can-stop", "d"), exitFail, "not one of the nodes")
 		w.expect(w.run("status", "--can-stop", "a:x"), exitUnknown, "--can-stop has an invalid port")
 		w.expect(w.run("status", "--can-stop", "a", "--ready", "a"), exitUnknown, "either --ready or --can-stop")
@@ -19,9 +19,9 @@ func TestCanStop(t *testing.T) {
 		w.nodes[1].Restart(true)
 		w.expect(w.run("status", "--can-stop", "a"), exitFail, "must keep running: b:6379")
 		w.expect(w.run("status", "--can-stop", "a", "--json"), exitFail, `"addr":"a:6379","ready":false`)
-		w.expect(w.run("status", "--can-stop", "b"), exitPass, "may be stopped now")
+		w.expect(w.run("status", "--can-stop", "b"), exitPass, "can be stopped now")
 		time.Sleep(time.Minute) // b's restart wait
-		w.expect(w.run("status", "--can-stop", "a"), exitPass, "may be stopped now")
+		w.expect(w.run("status", "--can-stop", "a"), exitPass, "can be stopped now")
 	})
 }
 

@@ -40,17 +40,25 @@ func (c *commandRun) report(interrupted bool) (*Report, error) {
 	for _, p := range c.Nodes.Tap.Busy() {
 		t.Locking = append(t.Locking, history.Span{From: p.From.Sub(c.start), Until: p.Until.Sub(c.start)})
 	}
-	for _, f := range h.Faults {
-		overlaps := func(s history.Span) bool { return s.From < f.Recovered && s.Until >= f.Active }
-		if f.Process != 0 || slices.ContainsFunc(t.Locking, overlaps) {
-			t.Faults++
-		}
-	}
+	t.Faults = faultsWhileLocking(h.Faults, t.Locking)
 	rep := c.newReport(c.now())
 	rep.Tested, rep.Verdict.Why = t, h.Troubles
 	rep.Verdict.Results = []history.Result{}
 	rep.Verdict.Outcome, t.Conclusion = t.conclude(h, c.missedHolders, interrupted)
 	return rep, c.write(rep, []report.Block{rep.commandTimeline()})
+}
+
+// faultsWhileLocking counts the faults that hit a holder, or that affected the nodes while the command
+// was sending lock requests.
+func faultsWhileLocking(faults []history.Fault, locking []history.Span) (n int) {
+	for _, f := range faults {
+		// Recovered includes a grace period for the checks, during which the nodes are already healthy.
+		overlaps := func(s history.Span) bool { return s.From < f.Recovered-grace && s.Until >= f.Active }
+		if f.Process != 0 || slices.ContainsFunc(locking, overlaps) {
+			n++
+		}
+	}
+	return n
 }
 
 // conclude decides the verdict. missed is the number of holder faults that found no holder.
@@ -59,6 +67,9 @@ func (t *Tested) conclude(h *history.History, missed int, interrupted bool) (his
 	if t.status.Signaled() {
 		ending = fmt.Sprint("signal: ", t.status.Signal())
 	}
+	if t.Terminated {
+		ending += " on SIGTERM"
+	}
 	killedByFault := slices.ContainsFunc(h.Faults, func(f history.Fault) bool { return f.Name == "kill" && f.Process == t.pid })
 	killedByRun := t.Terminated && (t.status.Signaled() || t.ExitCode == 128+int(syscall.SIGTERM))
 	switch {
@@ -66,12 +77,12 @@ func (t *Tested) conclude(h *history.History, missed int, interrupted bool) (his
 		return history.Unknown, "The run was interrupted."
 	case killedByFault:
 		return history.Unknown, "kill:holder killed the command itself, so it reported no result. Start your service from a script that outlives it and checks the result."
-	case t.ExitCode != 0 && !killedByRun && t.FirstLock == 0:
+	case t.ExitCode != 0 && !t.Terminated && t.FirstLock == 0:
 		return history.Fail, fmt.Sprintf("The command failed (%s) before it took a lock, so no fault was injected.", ending)
-	case t.ExitCode != 0 && !killedByRun:
-		return history.Fail, fmt.Sprintf("The command failed (%s) after %s.", ending, plural(len(h.Faults), "fault"))
 	case t.FirstLock == 0:
 		return history.Unknown, "Nothing was tested: the command never took a lock. It must connect to $REDLOCK_ADDRS, as redlock.DialEnv and redlock run do."
+	case t.ExitCode != 0 && !killedByRun:
+		return history.Fail, fmt.Sprintf("The command failed (%s) after %s.", ending, plural(len(h.Faults), "fault"))
 	case killedByRun:
 		return history.Unknown, "The command was still running after --duration and reported no result. Make it finish sooner, or exit with status 0 on SIGTERM."
 	case len(h.Troubles) > 0:

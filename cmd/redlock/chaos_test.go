@@ -1,6 +1,7 @@
 package main
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -61,7 +62,7 @@ func TestVerdictText(t *testing.T) {
 	h := history.History{Nodes: 3, Searches: []history.Search{{Node: 1, Error: strings.Repeat("no answer ", 20)}}}
 	text := verdictText(&chaos.Report{Verdict: h.Check()}, palette{})
 	fits(t, text)
-	if !strings.Contains(text, "  FAIL  no key was left on any node (0)\n        node 1 could not be searched: no answer") || !strings.Contains(text, "\nFAIL  4 of 4 checks") {
+	if !regexp.MustCompile("  FAIL  no key was left on any node +0\n        node 1 could not be searched: no answer").MatchString(text) || !strings.Contains(text, "\nFAIL  4 of 4 checks") {
 		t.Errorf("got:\n%s", text)
 	}
 }

@@ -228,7 +228,7 @@ func TestSeveralRevisions(t *testing.T) {
 	}
 	cfg := small(t)
 	cfg.Others = r.Others
-	if _, err := Run(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "1 at most") {
+	if _, err := Run(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "at most 1") {
 		t.Errorf("two revisions and two processes: got %v", err)
 	}
 }
@@ -300,7 +300,7 @@ func TestPresets(t *testing.T) {
 
 // What is no revision of this repository is not taken for an option of git.
 func TestBuildRefuses(t *testing.T) {
-	if _, err := Build(t.Context(), "--all"); err == nil || !strings.Contains(err.Error(), "revision --all: it is not in this repository") {
+	if _, err := Build(t.Context(), "--all"); err == nil || !strings.Contains(err.Error(), "revision --all: not found in this repository") {
 		t.Errorf("got %v", err)
 	}
 }

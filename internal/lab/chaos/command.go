@@ -96,7 +96,7 @@ func (c *commandRun) configure(length time.Duration) error {
 		return fmt.Errorf("preset %s does not apply to a command, because it needs the built-in clients; try kill-minority or paused-holder", c.Preset.Name)
 	}
 	if i := slices.IndexFunc(c.Faults, needsBuiltInClients); i >= 0 {
-		return fmt.Errorf("fault %s does not apply to a command; use pause:holder, kill:holder or a fault of the nodes", c.Faults[i])
+		return fmt.Errorf("fault %s does not apply to a command; use pause:holder, kill:holder or a fault that targets nodes", c.Faults[i])
 	}
 	if err := c.refuseLayout(); err != nil {
 		return err
@@ -107,7 +107,7 @@ func (c *commandRun) configure(length time.Duration) error {
 	preset.Sometimes = nil
 	all := preset.plan(length+time.Minute*time.Duration(preset.stretch), c.Seed)
 	if slices.ContainsFunc(all, needsBuiltInClients) {
-		c.say("skipping this preset's faults of the built-in clients, which do not apply to a command")
+		c.say("skipping the faults in this preset that target the built-in clients")
 	}
 	all = slices.DeleteFunc(all, func(f testbed.Fault) bool { return needsBuiltInClients(f) || f.OpenEnded() })
 	earliest := forever
@@ -153,7 +153,7 @@ func (c *commandRun) play(ctx context.Context, plan []testbed.Injection) error {
 		c.say("the command took its first lock; starting faults")
 		c.injectFaults(running, plan)
 		if running.Err() == nil {
-			c.say("--duration is over; giving the command %v to exit", finishTime)
+			c.say("--duration has elapsed; giving the command %v to exit", finishTime)
 			_ = testbed.Sleep(running, finishTime)
 		}
 	}
@@ -183,7 +183,7 @@ func (c *commandRun) startCommand() (wait func(), err error) {
 	stderr, stderrEnd, err2 := os.Pipe()
 	defer stdoutEnd.Close()
 	defer stderrEnd.Close()
-	c.say("running the command; the nodes limit its TTLs to %v", c.MaxTTL)
+	c.say("running the command; TTLs are capped at %v", c.MaxTTL)
 	if err = errors.Join(err1, err2); err == nil {
 		c.supervisor, err = c.startHelper(task{Args: c.Args, Env: c.environment()}, stdoutEnd, stderrEnd)
 	}

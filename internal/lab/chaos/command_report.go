@@ -138,8 +138,8 @@ func (r *Report) commandLog() report.Block {
 		}
 	}
 	for _, o := range r.Outages {
-		event(o.From, "no majority of the nodes grants locks")
-		event(o.Until, "a majority grants locks again")
+		event(o.From, "outage: no majority of the nodes is granting locks")
+		event(o.Until, "end of outage")
 	}
 	for _, line := range r.Tested.Output {
 		log = append(log, report.LogLine{At: line.At.Seconds(), Text: strings.TrimRight(line.Text, "\r\n")})

@@ -40,7 +40,7 @@ func (r *run) FailOver(ctx context.Context) error {
 			r.say("planned-failover: %v", err)
 			h.Until, h.waits = r.now(), true
 		} else {
-			r.say("planned-failover: writes were paused for %.0fms, and nothing is lost", result.Pause)
+			r.say("planned-failover: writes were paused for %.0fms, and none were lost", result.Pause)
 		}
 		if !asked {
 			return err

@@ -71,7 +71,7 @@ func (r *run) Change(ctx context.Context, nodes []int) error {
 			r.mu.Unlock()
 			return nil
 		case ctx.Err() != nil:
-			return errors.New("the list of nodes was not changed in time")
+			return errors.New("timed out changing the list of nodes")
 		case err != nil:
 			r.say("%v", err)
 			time.Sleep(time.Second)

@@ -41,7 +41,7 @@ func (r *run) awaitAllNodes(ctx context.Context, locker *redlock.Locker) (why er
 		}
 		for _, n := range health.Nodes {
 			if n.Err != nil && (why == nil || ctx.Err() == nil) {
-				why = fmt.Errorf("refusing to inject faults while %s grants no locks: %w", n.Addr, n.Err)
+				why = fmt.Errorf("refusing to inject faults while %s is not granting locks: %w", n.Addr, n.Err)
 			}
 		}
 		if err := testbed.Sleep(ctx, checkInterval); err != nil {

@@ -75,7 +75,7 @@ func TestCostText(t *testing.T) {
 		{Fault: history.Fault{Name: "move"}, Gap: 20 * ms},
 		{Fault: history.Fault{Name: "kill", Failover: 2 * time.Second}, Gap: 40 * ms, Lost: 2},
 	}}
-	const want = "TTL MaxTTL leases lost kill 2 2s to 3s 80ms 2s 2s 3 move 1 – 20ms 2s 2s 0 A restart wait took 2.4s here, and takes 36s"
+	const want = "TTL MaxTTL leases lost kill 2 2s to 3s 80ms 2s 2s 3 move 1 – 20ms 2s 2s 0 The restart wait was 2.4s in this run; with the default MaxTTL it is 36s"
 	if got := strings.Join(strings.Fields(r.CostText()), " "); !strings.Contains(got, want) {
 		t.Errorf("got %s", got)
 	}

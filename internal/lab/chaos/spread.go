@@ -54,7 +54,7 @@ func (c *client) member() workload.Member {
 
 func (c *client) spreadAs(ctx, stay context.Context, m workload.Member) {
 	if err := c.caller(ctx).Spread(stay, m); err != nil || stay.Err() == nil {
-		_ = c.pipe.Send(message{Trouble: fmt.Sprintf("Spread of %s has returned: %v", processName(c.Process), err)})
+		_ = c.pipe.Send(message{Trouble: fmt.Sprintf("Spread returned unexpectedly in %s: %v", processName(c.Process), err)})
 		<-ctx.Done()
 	}
 }

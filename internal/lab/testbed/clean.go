@@ -80,7 +80,7 @@ func Clean(ctx context.Context) (removed int, err error) {
 		}
 	}
 	if err != nil {
-		err = fmt.Errorf("remove what crashed runs left: %w", err)
+		err = fmt.Errorf("clean up after crashed runs: %w", err)
 	}
 	return removed, err
 }

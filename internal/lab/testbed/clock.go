@@ -36,7 +36,7 @@ type Clock struct {
 func buildClocks(ctx context.Context, dir string) error {
 	compiler, err := exec.LookPath("cc")
 	if err != nil || runtime.GOOS != "linux" {
-		return fmt.Errorf("set clocks of nodes: %w: it takes Linux and a C compiler, of which one is %w", ErrUnsupported, ErrMissing)
+		return fmt.Errorf("%w: clock faults require Linux and a C compiler, one of which is %w", ErrUnsupported, ErrMissing)
 	}
 	cmd := exec.CommandContext(ctx, compiler, "-O2", "-shared", "-fPIC", "-o", filepath.Join(dir, "shift.so"), "-x", "c", "-")
 	cmd.Stdin = strings.NewReader(clockSource)

@@ -122,7 +122,7 @@ func (slot clusterSlot) topology(ctx context.Context, authority *Server) (seen t
 		}
 		i := slices.IndexFunc(ranges, func(r redis.ClusterSlot) bool { return r.Start <= int(slot) && int(slot) <= r.End })
 		if i < 0 {
-			return fmt.Errorf("it knows no master of slot %d", slot)
+			return fmt.Errorf("no master is known for slot %d", slot)
 		}
 		seen.master, seen.replicas = ranges[i].Nodes[0].Addr, len(ranges[i].Nodes)-1
 		info, err := client.ClusterInfo(ctx).Result()

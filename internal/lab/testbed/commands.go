@@ -45,7 +45,7 @@ func (c *commands) run(ctx context.Context, command string) error {
 	cmd.Stdout, cmd.Stderr = output, output
 	if err := cmd.Run(); err != nil {
 		text, _ := os.ReadFile(output.Name())
-		return fmt.Errorf("your command: %w: %s", cmp.Or(context.Cause(ctx), err), lastLine(string(text)))
+		return fmt.Errorf("command failed: %w: %s", cmp.Or(context.Cause(ctx), err), lastLine(string(text)))
 	}
 	return nil
 }

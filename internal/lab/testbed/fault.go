@@ -56,7 +56,7 @@ func ParseFault(s string) (Fault, error) {
 		err = f.check()
 	}
 	if err != nil {
-		return Fault{}, fmt.Errorf("fault %q: %w: want %s", s, err, FaultForm)
+		return Fault{}, fmt.Errorf("fault %q: %w; the syntax is %s", s, err, FaultForm)
 	}
 	return f, nil
 }
@@ -64,7 +64,7 @@ func ParseFault(s string) (Fault, error) {
 func parseFault(s string) (f Fault, err error) {
 	what, when, ok := strings.Cut(s, "@")
 	if !ok {
-		return f, errors.New("it does not say when")
+		return f, errors.New("missing @START")
 	}
 	kind, target, _ := strings.Cut(what, ":")
 	f.Kind = FaultKind(kind)
@@ -72,7 +72,7 @@ func parseFault(s string) (f Fault, err error) {
 	read := func(text string, least time.Duration) time.Duration {
 		d, bad := time.ParseDuration(text)
 		if err == nil && (bad != nil || d < least) {
-			err = fmt.Errorf("%q is not a time such as 5s or 200ms", text)
+			err = fmt.Errorf("%q is not a duration such as 5s or 200ms", text)
 		}
 		return d
 	}
@@ -118,11 +118,11 @@ func (f Fault) check() error {
 	lastsUntilRepeated := !f.instant() && (f.Length == 0 || f.Length >= f.Every)
 	switch {
 	case client && !slowed && !stopped:
-		return errors.New("a client can only be paused, killed or slow")
+		return errors.New("only pause, kill and slow:client can target a process")
 	case f.instant() && f.Length > 0:
-		return fmt.Errorf("%s:%s is over at once and has no length", f.Kind, f.Target)
+		return fmt.Errorf("%s:%s is instantaneous and takes no +LENGTH", f.Kind, f.Target)
 	case f.Every > 0 && lastsUntilRepeated:
-		return errors.New("a repeated fault needs a length that is shorter than its repetition")
+		return errors.New("a repeating fault needs a +LENGTH shorter than its /EVERY")
 	case client:
 		return nil
 	}
@@ -135,11 +135,11 @@ func (f Fault) checkValue() error {
 	switch f.Kind {
 	case Kill:
 		if f.Value != "" && f.Value != "empty" {
-			return errors.New(`the value of kill is "empty" or nothing`)
+			return errors.New(`the only value that kill accepts is "empty"`)
 		}
 	case Slow, ClockStep:
 		if d, _ := time.ParseDuration(f.Value); d == 0 || (f.Kind == Slow && d < 0) {
-			return fmt.Errorf("%s needs a time, as in %s:1:20ms@5s", f.Kind, f.Kind)
+			return fmt.Errorf("%s needs a duration, as in %s:1:20ms@5s", f.Kind, f.Kind)
 		}
 	case ClockRate:
 		if rate, _ := strconv.ParseFloat(f.Value, 64); !(rate > 0 && rate <= 100) {
@@ -147,7 +147,7 @@ func (f Fault) checkValue() error {
 		}
 	case Pause, Flush, Cut, BlackHole, DropReplies, Nodes, KillReplica, Failover, PlannedFailover, Isolate, Move:
 		if f.Value != "" {
-			return fmt.Errorf("%s has no value", f.Kind)
+			return fmt.Errorf("%s takes no value", f.Kind)
 		}
 	default:
 		return fmt.Errorf("unknown fault %q", f.Kind)
@@ -175,7 +175,7 @@ func (f Fault) count(n int) (int, error) {
 		if configured := f.Configuration(); configured != nil {
 			return len(configured), nil
 		}
-		return 0, fmt.Errorf("unknown target %q: nodes needs the first and the last one, of 15 at most, as in nodes:1-3@5s", f.Target)
+		return 0, fmt.Errorf("unknown target %q: nodes needs a range within 1-15, as in nodes:1-3@5s", f.Target)
 	}
 	switch f.Target {
 	case "minority":

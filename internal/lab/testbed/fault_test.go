@@ -32,24 +32,24 @@ func TestParseFault(t *testing.T) {
 		}
 	}
 	for s, want := range map[string]string{
-		"kill:2":            "when",
+		"kill:2":            "missing @START",
 		"explode:1@5s":      `unknown fault "explode"`,
 		"kill@5s":           `unknown target ""`,
 		"kill:0@5s":         `unknown target "0"`,
 		"kill:n3@5s":        `unknown target "n3"`,
 		"nodes:1-3x@5s":     `unknown target "1-3x"`,
 		"nodes:1-16@5s":     `unknown target "1-16"`,
-		"kill:1@5":          `"5" is not a time`,
-		"kill:1@5s+0s":      `"0s" is not a time`,
+		"kill:1@5":          `"5" is not a duration`,
+		"kill:1@5s+0s":      `"0s" is not a duration`,
 		"kill:1:full@5s":    `"empty"`,
 		"pause:1:3s@5s":     "no value",
 		"slow:1@5s":         "slow:1:20ms@5s",
 		"slow:1:-20ms@5s":   "slow:1:20ms@5s",
 		"clock-rate:1:0@5s": "factor",
-		"flush:1@5s+1s":     "no length",
-		"cut:client@5s":     "only be paused, killed or slow",
-		"kill:1@1s/2s":      "length",
-		"kill:client@1s+1s": "no length",
+		"flush:1@5s+1s":     "no +LENGTH",
+		"cut:client@5s":     "only pause, kill and slow:client",
+		"kill:1@1s/2s":      "needs a +LENGTH",
+		"kill:client@1s+1s": "no +LENGTH",
 		"kill:1@1s+2s/2s":   "shorter",
 	} {
 		_, err := ParseFault(s)
@@ -112,7 +112,7 @@ func TestPlan(t *testing.T) {
 	}
 	for fault, want := range map[string]string{
 		"clock-step:1:1s@1s": "process nodes", "kill:3@1s": "of 2 nodes", "kill:#3@1s": "#1 to #2",
-		"kill:minority@1s": "0", "kill:1@30s": "over after 30s",
+		"kill:minority@1s": "at least 3 nodes", "kill:1@30s": "which lasts 30s",
 	} {
 		if _, err := plain.Plan(parse(t, fault), 30*time.Second, 1); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want %s", fault, err, want)
@@ -244,7 +244,7 @@ func receive(t *testing.T, w *Worker) (message string) {
 
 // A worker exchanges messages until it is told to stop, and its end says whether it did its task.
 func TestWorker(t *testing.T) {
-	for task, want := range map[string]string{"work": "", "fail": "worker 1 ended (exit status 1): redlock: no nodes", "hang": "did not finish in time"} {
+	for task, want := range map[string]string{"work": "", "fail": "worker 1 failed (exit status 1): redlock: no nodes", "hang": "did not finish in time"} {
 		t.Run(task, func(t *testing.T) {
 			t.Parallel()
 			w := work(t, task)
@@ -364,7 +364,7 @@ func TestAttach(t *testing.T) {
 		t.Fatal(err)
 	}
 	for fault, want := range map[string]string{
-		"flush:1@0s": "never changed", "nodes:1-2@0s": "never changed", "pause:1@0s": "--docker-label", "kill:1@0s": "--kill-cmd", "cut:1@0s": "proxy",
+		"flush:1@0s": "started for this run", "nodes:1-2@0s": "started for this run", "pause:1@0s": "--docker-label", "kill:1@0s": "--kill-cmd", "cut:1@0s": "proxy",
 	} {
 		if _, err := c.Plan(parse(t, fault), time.Second, 1); !errors.Is(err, ErrUnsupported) || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want %s", fault, err, want)

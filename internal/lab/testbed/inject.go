@@ -70,7 +70,7 @@ type Victim interface {
 }
 
 // ErrNoVictim means that a fault was skipped because no client process qualified for it.
-var ErrNoVictim = errors.New("no process qualified")
+var ErrNoVictim = errors.New("no suitable process was found")
 
 // Inject carries out a plan and returns when all its faults are over. When ctx ends, it undoes what
 // is there and begins nothing more. It calls notify at each change of an injection, one call at a
@@ -184,7 +184,7 @@ func (r *injector) last(ctx context.Context, i *Injection, reached func(step *ti
 		if i.Promoted, replaced = watchFailover(lasting, shards); replaced {
 			reached(&i.Replaced)
 		} else if i.Fault.Kind == Failover && ctx.Err() == nil {
-			return fmt.Errorf("there is no new master after %v", length)
+			return fmt.Errorf("no new master was promoted within %v", length)
 		}
 	}
 	if !i.Fault.instant() {

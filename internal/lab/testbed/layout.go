@@ -57,7 +57,7 @@ func (s Spec) Describe() (text string) {
 	for _, v := range s.Variants {
 		text += ", " + string(v)
 	}
-	return text + ": " + s.Kind.Plural()
+	return text + " (" + s.Kind.Plural() + ")"
 }
 
 // checkLayout returns why the servers of a layout with replicas cannot be started, or nil.
@@ -69,11 +69,11 @@ func (s Spec) checkLayout() error {
 	}
 	switch {
 	case s.Kind == Embedded:
-		return fmt.Errorf("%w: %s takes process or docker nodes", ErrUnsupported, s.Layout)
+		return fmt.Errorf("%w: %s requires process or docker nodes", ErrUnsupported, s.Layout)
 	case s.Kind == Docker && !s.Layout.RunsInDocker():
-		return fmt.Errorf("%w: %s in containers takes Linux, which is %w: use process nodes", ErrUnsupported, s.Layout, ErrMissing)
+		return fmt.Errorf("%w: running %s in containers requires Linux, which is %w; use process nodes", ErrUnsupported, s.Layout, ErrMissing)
 	case s.isolates() && runtime.GOOS != "linux": // others have only one loopback address
-		return fmt.Errorf("%w: the fault isolate takes Linux, which is %w", ErrUnsupported, ErrMissing)
+		return fmt.Errorf("%w: the isolate fault requires Linux, which is %w", ErrUnsupported, ErrMissing)
 	}
 	return nil
 }
@@ -84,15 +84,15 @@ func (l Layout) supports(f Fault) error {
 	case f.HitsClient():
 		return nil
 	case f.Kind == Move && l != Cluster:
-		return fmt.Errorf("%w: %s takes a cluster that was started for this run", ErrUnsupported, f.Kind)
+		return fmt.Errorf("%w: %s requires a cluster started with --nodes cluster", ErrUnsupported, f.Kind)
 	case f.Kind == PlannedFailover && l != Sentinel:
-		return fmt.Errorf("%w: %s takes Sentinels that were started for this run", ErrUnsupported, f.Kind)
+		return fmt.Errorf("%w: %s requires Sentinels started with --nodes sentinel", ErrUnsupported, f.Kind)
 	case l == Independent && f.needsReplicas():
-		return fmt.Errorf("%w: %s takes replicas that were started for this run", ErrUnsupported, f.Kind)
+		return fmt.Errorf("%w: %s requires replicas started with --nodes sentinel or --nodes cluster", ErrUnsupported, f.Kind)
 	case l != Independent && f.part() != "server":
-		return fmt.Errorf("%w: %s takes independent masters", ErrUnsupported, f.Kind)
+		return fmt.Errorf("%w: %s requires independent masters", ErrUnsupported, f.Kind)
 	case l == Cluster && f.Value == "empty":
-		return fmt.Errorf("%w: a server without its data is no member of the cluster", ErrUnsupported)
+		return fmt.Errorf("%w: a server that restarts without its data cannot rejoin the cluster", ErrUnsupported)
 	}
 	return nil
 }

@@ -21,13 +21,13 @@ func TestLayoutRefuses(t *testing.T) {
 		layout      Layout
 		fault, want string
 	}{
-		{Sentinel, "move:1@1s", "takes a cluster"},
-		{Sentinel, "cut:1@1s", "takes independent masters"},
-		{Cluster, "clock-step:1:1s@1s", "takes independent masters"},
-		{Cluster, "planned-failover:1@1s", "takes Sentinels"},
-		{Cluster, "nodes:1-3@1s", "takes independent masters"},
-		{Cluster, "kill:1:empty@1s", "no member of the cluster"},
-		{Cluster, "kill:1@1s", "takes process or docker nodes"},
+		{Sentinel, "move:1@1s", "requires a cluster"},
+		{Sentinel, "cut:1@1s", "requires independent masters"},
+		{Cluster, "clock-step:1:1s@1s", "requires independent masters"},
+		{Cluster, "planned-failover:1@1s", "requires Sentinels"},
+		{Cluster, "nodes:1-3@1s", "requires independent masters"},
+		{Cluster, "kill:1:empty@1s", "cannot rejoin the cluster"},
+		{Cluster, "kill:1@1s", "requires process or docker nodes"},
 	} {
 		_, err := Start(t.Context(), Spec{Kind: Embedded, Layout: row.layout, Faults: parse(t, row.fault)})
 		if !errors.Is(err, ErrUnsupported) || !strings.Contains(err.Error(), row.want) {

@@ -2,6 +2,7 @@ package testbed
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -49,7 +50,7 @@ func schedule(faults []Fault, length time.Duration) ([]Injection, error) {
 	var plan []Injection
 	for _, f := range faults {
 		if f.Start >= length {
-			return nil, fmt.Errorf("fault %s: the run is over after %v", f, length)
+			return nil, fmt.Errorf("fault %s: starts after the end of the run, which lasts %v", f, length)
 		}
 		for from := f.Start; from < length; from += cmp.Or(f.Every, length) {
 			i := Injection{Fault: f, From: from, Until: from + f.Length}
@@ -85,7 +86,7 @@ func (b *Bed) choose(i *Injection, configured []int, random *rand.Rand, earlier 
 	}
 	candidates := i.candidates(configured, random)
 	if slices.Max(candidates) >= len(b.nodes) {
-		return fmt.Errorf("there are nodes #1 to #%d", len(b.nodes))
+		return fmt.Errorf("no such node: the nodes are #1 to #%d", len(b.nodes))
 	}
 	free := slices.DeleteFunc(candidates, func(node int) bool {
 		return slices.ContainsFunc(earlier, func(e Injection) bool {
@@ -94,8 +95,11 @@ func (b *Bed) choose(i *Injection, configured []int, random *rand.Rand, earlier 
 		})
 	})
 	i.Nodes = slices.Sorted(slices.Values(free[:min(count, len(free))]))
-	if count == 0 || len(i.Nodes) < count {
-		return fmt.Errorf("at %v it needs %d of %d nodes that have no such fault, and there are %d", i.From, max(1, count), len(configured), len(i.Nodes))
+	if count == 0 {
+		return errors.New("a minority requires at least 3 nodes, and a Sentinel group counts as one")
+	}
+	if len(i.Nodes) < count {
+		return fmt.Errorf("needs %d of %d nodes at %v, but only %d can be targeted then", count, len(configured), i.From, len(i.Nodes))
 	}
 	for _, node := range i.Nodes {
 		if err := b.nodes[node].supports(f); err != nil {
@@ -128,9 +132,9 @@ func (n *Node) supports(f Fault) error {
 	case n.foreign && access.Indirect(n.addr):
 		return errIndirect
 	case f.part() == "link" && n.Link == nil:
-		return fmt.Errorf("%w: %s needs a proxy in front of it", ErrUnsupported, f.Kind)
+		return fmt.Errorf("%w: %s requires a proxy in front of the node", ErrUnsupported, f.Kind)
 	case f.part() == "clock" && n.Clock == nil:
-		return fmt.Errorf("%w: only process nodes have clocks that can be set", ErrUnsupported)
+		return fmt.Errorf("%w: clock faults require process nodes", ErrUnsupported)
 	case n.foreign && (f.Kind == Flush || f.Kind == Nodes || f.Value == "empty"):
 		return errKeepsData
 	case f.part() != "server":

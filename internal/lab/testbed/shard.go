@@ -56,7 +56,7 @@ func (s *shard) master(ctx context.Context) (*Server, error) {
 			}
 		}
 	}
-	return nil, fmt.Errorf("the servers do not agree on a master: they name %v", named)
+	return nil, fmt.Errorf("the servers disagree on the master: they report %v", named)
 }
 
 // present returns the servers that are neither dead, nor paused, nor isolated.
@@ -88,7 +88,7 @@ func (s *shard) ownMaster(ctx context.Context) (*Server, error) {
 			return candidate, nil
 		}
 	}
-	return nil, errors.New("no server of the shard is a master")
+	return nil, errors.New("the shard has no master")
 }
 
 // replicaOf returns a server of the shard other than master.
@@ -193,7 +193,7 @@ func (s *shard) checkWhole(ctx context.Context) error {
 			return err
 		}
 		if !seen.ready || seen.replicas != len(s.servers)-1 {
-			return fmt.Errorf("%s is not ready for a failover, and knows %d replicas", authority.Addr(), seen.replicas)
+			return fmt.Errorf("%s is not ready for a failover (known replicas: %d)", authority.Addr(), seen.replicas)
 		}
 	}
 	return s.replicates(ctx, master)
@@ -207,9 +207,9 @@ func (s *shard) replicates(ctx context.Context, master *Server) error {
 		case err != nil:
 			return err
 		case one == master && role.online != len(s.servers)-1:
-			return fmt.Errorf("the master %s has %d replicas", master.Addr(), role.online)
+			return fmt.Errorf("master %s has the wrong number of replicas online: %d", master.Addr(), role.online)
 		case one != master && role.follows != strconv.Itoa(master.port):
-			return fmt.Errorf("%s does not follow the master %s", one.Addr(), master.Addr())
+			return fmt.Errorf("%s is not replicating from master %s", one.Addr(), master.Addr())
 		}
 	}
 	return nil
@@ -245,7 +245,7 @@ func await(ctx context.Context, try func() error) error {
 			return nil
 		}
 		if Sleep(ctx, probeInterval) != nil {
-			return fmt.Errorf("%w (last: %w)", context.Cause(ctx), err)
+			return fmt.Errorf("%w (last error: %w)", context.Cause(ctx), err)
 		}
 	}
 }

@@ -1,12 +1,13 @@
-// Package testbed runs Redis nodes on this machine and breaks them: independent masters, a master
-// with replicas behind Sentinels, or a Redis Cluster.
+// Package testbed runs Redis nodes on this machine and injects faults into them. It supports
+// independent masters, a master with replicas behind Sentinel, and Redis Cluster.
 //
-// [Start] starts nodes, and [Attach] takes nodes that run already. [ParseFault] reads faults,
-// [Bed.Plan] chooses the nodes that they hit, and [Bed.Inject] carries out the plan.
-// [StartWorker] starts another process of this program, and exchanges JSON messages with it.
+// [Start] starts nodes, and [Attach] uses nodes that are already running. [ParseFault] parses a fault,
+// [Bed.Plan] chooses the nodes that faults target, and [Bed.Inject] executes the plan.
+// [StartWorker] starts another instance of this program and exchanges JSON messages with it.
 //
-// fault.go says how a fault is written, and action.go what it does. layout.go, sentinel.go and
-// cluster.go start servers with replicas from the manual's files (conf.go), and shard.go breaks them.
+// fault.go defines the fault syntax, and action.go what each fault does. layout.go, sentinel.go and
+// cluster.go start servers with replicas from the manual's configuration files (see conf.go), and
+// shard.go injects their faults.
 package testbed
 
 import (
@@ -25,11 +26,11 @@ import (
 )
 
 // ErrUnsupported is matched by errors of operations that this kind of node does not have.
-var ErrUnsupported = errors.New("not supported by this node")
+var ErrUnsupported = errors.New("not supported")
 
 // ErrMissing is matched by errors of Start when this machine lacks what the nodes need: a Docker
 // engine or redis-server.
-var ErrMissing = errors.New("missing on this machine")
+var ErrMissing = errors.New("not available on this machine")
 
 // Data says what a killed node still has when it starts again.
 type Data bool
@@ -123,7 +124,7 @@ func Start(ctx context.Context, spec Spec) (*Bed, error) {
 		return nil, err
 	}
 	if spec.Clocks && spec.Kind != Process {
-		return nil, fmt.Errorf("set clocks of %s nodes: %w: it takes process nodes", spec.Kind, ErrUnsupported)
+		return nil, fmt.Errorf("%w: clock faults require process nodes, not %s nodes", ErrUnsupported, spec.Kind)
 	}
 	b := &Bed{spec: spec}
 	newBackend, err := b.prepare(ctx, spec)

@@ -44,11 +44,11 @@ func (s Spec) has(v Variant) bool { return slices.Contains(s.Variants, v) }
 func (s Spec) checkVariants() error {
 	switch {
 	case s.Layout == Independent && len(s.Variants) > 0:
-		return fmt.Errorf("%w: the variant %s takes sentinel or cluster", ErrUnsupported, s.Variants[0])
+		return fmt.Errorf("%w: variant %s requires --nodes sentinel or --nodes cluster", ErrUnsupported, s.Variants[0])
 	case s.has(Migration) && s.Layout != Cluster:
-		return fmt.Errorf("%w: the variant %s takes a cluster", ErrUnsupported, Migration)
+		return fmt.Errorf("%w: variant %s requires a cluster", ErrUnsupported, Migration)
 	case s.has(Migration) && s.has(Machines):
-		return fmt.Errorf("%w: %s and %s each say how many replicas there are: choose one", ErrUnsupported, Migration, Machines)
+		return fmt.Errorf("%w: variants %s and %s both set the number of replicas; choose one", ErrUnsupported, Migration, Machines)
 	}
 	return nil
 }
@@ -99,7 +99,7 @@ func (b *Bed) regroup(ctx context.Context) error {
 		replicas[role.follows] = append(replicas[role.follows], s)
 	}
 	if len(replicas[""]) > len(b.shards) {
-		return errors.New("a server is neither the master of a shard, nor follows one")
+		return errors.New("a server is neither a master nor a replica of any shard")
 	}
 	for _, s := range b.shards {
 		master, err := s.master(ctx)

@@ -109,7 +109,7 @@ func (w *Worker) Wait() error {
 	if w.killed.Load() || w.cmd.ProcessState.Success() {
 		return nil
 	}
-	return fmt.Errorf("%s ended (%v): %s", w.Name, w.cmd.ProcessState, lastLine(w.stderr.String()))
+	return fmt.Errorf("%s failed (%v): %s", w.Name, w.cmd.ProcessState, lastLine(w.stderr.String()))
 }
 
 // Kill ends the worker and all that it started.

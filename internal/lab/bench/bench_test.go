@@ -132,7 +132,7 @@ func TestRun(t *testing.T) {
 		t.Fatal(err)
 	}
 	cfg.Existing, cfg.Processes = nodes.Addrs()[:2], 2
-	if _, err := Run(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "give "+strings.Join(nodes.Addrs(), ",")) {
+	if _, err := Run(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "use "+strings.Join(nodes.Addrs(), ",")) {
 		t.Errorf("got %v for two of three nodes", err)
 	}
 	cfg.Existing = nodes.Addrs()

@@ -39,7 +39,7 @@ func TestEvictionAllTheTime(t *testing.T) {
 			g.WantRefusal(l, "evict")
 			time.Sleep(time.Second)
 		}
-		g.WantRefusal(l, "evicts keys all the time")
+		g.WantRefusal(l, "is evicting keys continuously")
 		g.AwaitGrants(l)
 	})
 }

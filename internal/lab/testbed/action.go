@@ -18,7 +18,7 @@ type action struct {
 
 // each calls do for all actions at once, with 30 s for all.
 func each(actions []action, do func(context.Context, action) error) error {
-	ctx, cancel := context.WithTimeoutCause(context.Background(), 30*time.Second, errors.New("not done after 30s"))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), 30*time.Second, errors.New("timed out after 30s"))
 	defer cancel()
 	var all multierror.Group
 	for _, a := range actions {

@@ -83,7 +83,7 @@ var (
 			return t.locker.Elect(ctx, t.keys[0], func(ctx context.Context, term uint64) error {
 				lease := redlock.FromContext(ctx)
 				if term != lease.Fence() { // package history sees only the fence
-					panic(fmt.Sprintf("a leader has term %d and fence %d", term, lease.Fence()))
+					panic(fmt.Sprintf("a leader has term %d but fencing token %d", term, lease.Fence()))
 				}
 				use(ctx, lease)
 				return nil
@@ -190,7 +190,7 @@ func Once(atLeast time.Duration) *Strategy {
 }
 
 // ErrTicketLeft matches the error of [ByTicket] when the ticket stays until it expires.
-var ErrTicketLeft = errors.New("the ticket is left")
+var ErrTicketLeft = errors.New("the ticket remains until it expires")
 
 // ByTicket locks a key, detaches the lease, and resumes the ticket, as a process does that goes on
 // with the lock of another one.

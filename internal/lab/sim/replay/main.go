@@ -79,7 +79,7 @@ func main() {
 		log.Fatal(err)
 	}
 	if err := installed.edit(texts); err != nil {
-		log.Printf("off, so a seed may give another history each time: %v", err)
+		log.Printf("disabled, so the same seed may produce different histories: %v", err)
 		return
 	}
 	file, err := writeOverlay(flag.Arg(0), texts)
@@ -105,11 +105,11 @@ func readToolchain() (t toolchain, _ error) {
 func (t toolchain) edit(texts map[string]string) error {
 	switch {
 	case !strings.HasPrefix(t.GOVERSION+".", goVersion+"."):
-		return fmt.Errorf("it needs %s, and this is %s", goVersion, t.GOVERSION)
+		return fmt.Errorf("requires %s, but this is %s", goVersion, t.GOVERSION)
 	case strings.HasPrefix(t.GOROOT, t.GOMODCACHE+string(filepath.Separator)):
-		return errors.New("go takes no overlay for a downloaded toolchain; install " + goVersion)
+		return errors.New("go does not support overlays for a downloaded toolchain; install " + goVersion)
 	case strconv.IntSize != 64:
-		return errors.New("it needs a 64-bit processor")
+		return errors.New("requires a 64-bit CPU")
 	}
 	source := filepath.Join(t.GOROOT, "src")
 	texts[filepath.Join(source, "runtime", "replay.go")] = added
@@ -129,7 +129,7 @@ func (t toolchain) edit(texts map[string]string) error {
 			texts[file] = string(text)
 		}
 		if count := strings.Count(texts[file], e.old); count != 1 {
-			return fmt.Errorf("%s has %q %d times, and not once", file, e.old, count)
+			return fmt.Errorf("%s contains %q %d times, want exactly once", file, e.old, count)
 		}
 		texts[file] = strings.Replace(texts[file], e.old, strings.ReplaceAll(e.new, "$0", e.old), 1)
 	}

@@ -1,21 +1,20 @@
--- heartbeat: records the heartbeats of the processes that share the keys of a prefix, and returns
--- their reports. No rule relies on this script, because each shared key is an ordinary lock.
+-- heartbeat: records the heartbeats of the processes that share the keys under a prefix, and
+-- returns their reports. No rule depends on this script, because each shared key is an ordinary
+-- lock.
 --
--- KEYS   for each request quorumlock:members:PREFIX. That is a hash with "DEADLINE REPORT" under
--- the
---        id of each process. The process counts until DEADLINE, in µs of this node's clock.
--- ARGV   three for each request: the process's id; for how many ms the process counts from now, 0
--- if
---        it leaves; and its report, a line of JSON. A request with an empty id only reads.
+-- KEYS   one per request: quorumlock:members:PREFIX, a hash that maps each process ID to
+--        "DEADLINE REPORT". The process is live until DEADLINE, in µs on this node's clock.
+-- ARGV   three per request: the process ID; how many more ms the process is live, or 0 if it is
+--        leaving; and its report, a line of JSON. A request with an empty ID only reads.
 --
--- Replies for each request the reports of all processes that count, one in each line.
+-- Returns, for each request, the reports of all live processes, one per line.
 local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
 local reply = {}
 for i, key in ipairs(KEYS) do
   local id, ttl, report = ARGV[3 * i - 2], tonumber(ARGV[3 * i - 1]), ARGV[3 * i]
   if id ~= '' then
-    -- Redis lets a script write above maxmemory once it has called a command that deletes.
+    -- Redis lets a script exceed maxmemory once it has called a delete command.
     redis.call('HDEL', key, id)
   end
   if ttl > 0 then

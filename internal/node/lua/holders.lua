@@ -1,16 +1,15 @@
--- holders: reports who has keys. It changes nothing, so it has no rule to keep. It follows
--- queue.lua, and uses its functions.
+-- holders: reports who holds keys. It is read-only, so it enforces no rules. Requires queue.lua.
 --
 -- KEYS   the keys of all queries, in order
 -- ARGV   1-2  as in queue.lua
---        then two for each query: how many keys it has, and its kind:
---          who    who has the query's only key
+--        then two per query: its number of keys, and its kind:
+--          who    who holds the query's only key
 --          taken  which of the query's keys exist
 --
--- Replies for each query:
---   {value, left, name}  for who: the first 1000 bytes of the value, '' for none; the result of
---                        PTTL; and the result of name_of
---   DIGITS               for taken: a digit for each key, '1' if the key exists, else '0'
+-- Returns one reply per query:
+--   {value, left, name}  for who: the first 1000 bytes of the value ('' if missing), the result of
+--                        PTTL, and the result of name_of
+--   DIGITS               for taken: one digit per key, '1' if it exists and '0' otherwise
 local found = redis.call('MGET', unpack(KEYS))
 local reply, first = {}, 1
 for arg = 3, #ARGV, 2 do

@@ -1,15 +1,15 @@
--- keyspace: stands before each script in a cluster, so that the script need not know of hash tags.
--- It replaces KEYS, ARGV and redis by versions that put the node's prefix before the keys and
--- channels of all commands.
+-- keyspace: is prepended to every script in a cluster, so that scripts need not know about hash
+-- tags. It shadows KEYS, ARGV and redis with versions that add the node's prefix to the keys and
+-- channels of every command.
 --
 -- KEYS   the prefix
--- ARGV   how many keys the script has; these keys; the script's own arguments
+-- ARGV   the number of keys, the keys themselves, and then the script's own arguments
 --
--- Replies what the script replies.
+-- Returns the script's reply.
 --
 -- Rules:
---   R14 No key has the prefix as its name. While the slot moves, the server therefore always
---       answers ASK, and never runs a script on only a part of the keys.
+--   R14 The prefix itself never exists as a key. While the slot is being migrated, the server
+--       therefore always answers ASK, and never runs a script on only some of the keys.
 local KEYS, ARGV, redis = (function(prefix, given, server)
   local count = tonumber(given[1])
   local keys, args = {}, {}
@@ -20,7 +20,8 @@ local KEYS, ARGV, redis = (function(prefix, given, server)
       args[i - 1 - count] = given[i]
     end
   end
-  -- prefixed wraps redis.call or redis.pcall. Most commands have their only key or channel first.
+  -- prefixed wraps redis.call or redis.pcall. Most commands take a single key or channel as their
+  -- first argument.
   local function prefixed(call)
     return function(name, first, ...)
       if name == 'TIME' or name == 'INFO' then

@@ -1,8 +1,9 @@
--- meta: parses and formats the value of quorumlock:meta. This file is a library for the scripts that
--- write that key. The type Meta in meta.go describes the value, and a test compares the two.
+-- meta: parses and formats the value of quorumlock:meta. This is a library for the scripts that
+-- write that key. The Meta type in meta.go documents the format, and a test checks that the two
+-- agree.
 
--- parse_meta returns the fields of a meta value. If the value is empty, or of another format, ready
--- and most other fields are nil. settings is "NODES DEPLOYMENT".
+-- parse_meta returns the fields of a meta value. If the value is empty or in a different format,
+-- ready and most other fields are nil. settings is "NODES DEPLOYMENT".
 local function parse_meta(value)
   local format_1, replicas, links = string.match(value, '^(.* %S+/%S+) (%d+) (%d+)$')
   local ready, longest, max_ttl, settings, durable, run, replid, evicted =
@@ -15,9 +16,8 @@ local function parse_meta(value)
   }
 end
 
--- format_meta returns the meta value with the fields of stored. If server, a result of server_of,
--- is known, the value is for that server as it is now: what has happened to the server so far is no
--- cause of a later restart wait.
+-- format_meta formats stored as a meta value. If server, a result of server_of, is known, the value
+-- records the server's current state, so that past events cannot trigger another restart wait.
 local function format_meta(stored, server)
   local seen = server.known and server or stored
   local durable = (stored.durable and stored.replicas == 0) and '1' or '0'

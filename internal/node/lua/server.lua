@@ -1,24 +1,23 @@
--- server: parses the text of INFO. This file is a library for the scripts that read a node's info.
+-- server: parses INFO output. This is a library for the scripts that read a node's info.
 
--- field_of returns the value of a field in the text of INFO, or '-' if the field is missing.
+-- field_of returns the value of a field in the INFO output, or '-' if the field is missing.
 local function field_of(info, name)
   local _, at = string.find(info, '\n' .. name .. ':', 1, true)
   return at and string.match(info, '^[^\r\n]+', at + 1) or '-'
 end
 
--- events_of returns a text that changes with each promotion and each eviction, and whenever a
--- replica connects or leaves. stats and replication are texts that contain these two sections of
--- INFO.
+-- events_of returns a string that changes on every promotion and eviction, and whenever a replica
+-- connects or disconnects. stats and replication must contain the INFO sections of the same names.
 local function events_of(stats, replication)
   return table.concat({field_of(replication, 'master_replid'), field_of(replication, 'connected_slaves'),
     field_of(stats, 'evicted_keys'), field_of(stats, 'sync_full'), field_of(stats, 'sync_partial_ok')}, ' ')
 end
 
--- count_replicas sets the fields connected, online, syncing and linked of server_of. The field
--- connected_slaves also counts what is no replica: a backup by redis-cli --rdb, and in a cluster the
--- two connections of an atomic slot migration. These are either not listed, or have no port. What is
--- online without a port may be a backup, or a replica that listens only on a socket: it may confirm
--- writes, but R13 must not rely on it.
+-- count_replicas sets the connected, online, syncing and linked fields for server_of. INFO's
+-- connected_slaves also counts connections that are not replicas: a backup by redis-cli --rdb and,
+-- in a cluster, the two connections of an atomic slot migration. These are either unlisted or have
+-- no port. An online entry without a port could be a backup, or a replica that listens only on a
+-- socket. It may confirm writes, but R13 must not rely on it.
 local function count_replicas(server, info)
   local shown, listed, others = tonumber(field_of(info, 'connected_slaves')) or 0, 0, 0
   server.online, server.syncing, server.linked = 0, 0, 0
@@ -38,31 +37,32 @@ local function count_replicas(server, info)
   server.connected = (field_of(info, 'cluster_enabled') == '1' and listed or shown) - others
 end
 
--- server_of returns what the text of INFO says about a server:
---   known      whether the text has a run id. If not, nothing shows what the server has forgotten.
---   run        the run id
---   promoted   whether the server has been a replica
---   replid     its replication id if it was promoted, else '-'
---   evicted    its counter of evicted keys, as a text
---   evicts     whether it may evict keys, and policy is by which rule
---   saves      false if its append-only file is turned off
---   dropped    whether it has dropped transactions of its append-only file
+-- server_of parses INFO output into a table with these fields:
+--   known      whether there is a run ID. Without one, the server's data loss cannot be detected.
+--   run        the run ID
+--   promoted   whether the server used to be a replica
+--   replid     its replication ID if it was promoted, and '-' otherwise
+--   evicted    its count of evicted keys, as a string
+--   evicts     whether it may evict keys; policy is its eviction policy
+--   saves      false if its append-only file is disabled
+--   dropped    whether it dropped transactions from its append-only file
 --   atomic     false if other commands can run in the middle of a script
---   links      how many replicas and backups have ever connected
---   connected  how many replicas are connected. Of those that have responded lately, online have all
---              data, syncing are in a full sync, and linked have announced a port.
+--   links      the total number of connections from replicas and backups
+--   connected  the number of connected replicas. Among those that responded recently, online counts
+--              those with all the data, syncing those in a full sync, and linked those that
+--              announced a port.
 local function server_of(info)
   local function field(name) return field_of(info, name) end
   local server = {run = field('run_id'), evicted = field('evicted_keys'), policy = field('maxmemory_policy')}
   server.known = server.run ~= '-'
-  -- A new replication id shows a promotion only if the server also has a second id. Other servers
-  -- get a new id when a replica or a backup connects.
+  -- A new replication ID indicates a promotion only if the server also has a secondary ID. Other
+  -- servers get a new ID when a replica or a backup connects.
   server.promoted = not string.match(field('master_replid2'), '^[0-]*$')
   server.replid = server.promoted and field('master_replid') or '-'
   server.evicts = field('maxmemory') ~= '0' and server.policy ~= 'noeviction' and server.policy ~= '-'
   server.saves = field('aof_enabled') ~= '0'
-  -- While Redis 7.0 to 8.4.3 loads its append-only file, it drops each transaction for which the
-  -- user default has no rights. What a script writes is a transaction.
+  -- When Redis 7.0 to 8.4.3 loads its append-only file, it drops every transaction that the default
+  -- user is not allowed to run. A script's writes are stored as a transaction.
   server.dropped = not string.match(field('unexpected_error_replies'), '^[0-]$')
 
   -- Garnet runs scripts without locks. Its transaction mode, which INFO does not show, locks only the
@@ -74,9 +74,8 @@ local function server_of(info)
   return server
 end
 
--- psyncs_of returns how often a server was asked for PSYNC, from the section commandstats of its
--- INFO, or nil if that does not say. Every replica begins with PSYNC, and a backup by redis-cli
--- --rdb uses SYNC.
+-- psyncs_of returns the number of PSYNC requests according to the commandstats section of INFO, or
+-- nil if it is not reported. Every replica starts with PSYNC, whereas redis-cli --rdb uses SYNC.
 local function psyncs_of(commandstats)
   local stats = field_of(commandstats, 'cmdstat_psync')
   local calls = string.match(stats, '^calls=(%d+)')

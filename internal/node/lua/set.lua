@@ -1,10 +1,10 @@
--- set: grants keys in mode Plain, by one SET NX PX for each key.
+-- set: grants keys in Plain mode, with one SET NX PX per key.
 --
 -- KEYS   the keys
--- ARGV   two for each key: its owner, and the TTL in ms
+-- ARGV   two per key: its owner, and the TTL in ms
 --
--- Replies nothing if every key was granted. Otherwise it replies for each key OK, or the refusal
--- {left, 1, holder} that free.lua describes.
+-- Returns an empty reply if every key was granted. Otherwise it returns, for each key, either OK or
+-- the refusal {left, 1, holder} described in free.lua.
 --
 -- Rules:
 --   Redlock: a key is granted only if it does not exist.

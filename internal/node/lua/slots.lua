@@ -1,10 +1,10 @@
--- slots: the slots of semaphores on this node. This file is a library for the script grants, and
--- follows queue.lua.
+-- slots: tracks semaphore slots on this node. This is a library for the grants script. Requires
+-- queue.lua.
 --
--- The key of a slot is quorumlock:slot:{NAME}/N. Beside the slots, quorumlock:slots:… has the limit
--- of the semaphore, and quorumlock:full:… says that all slots were taken a moment ago.
+-- A slot's key is quorumlock:slot:{NAME}/N. In addition, quorumlock:slots:… stores the semaphore's
+-- limit, and quorumlock:full:… records that all slots were taken a moment ago.
 
--- slots returns the functions of this file, which are created on demand as in queue.lua.
+-- slots returns this file's functions, which are created lazily as in queue.lua.
 local made_slots
 local function slots()
   if made_slots then
@@ -13,19 +13,19 @@ local function slots()
   local s = {}
   made_slots = s
 
-  -- name_of returns what the keys of all slots of a semaphore begin with.
+  -- name_of returns the common prefix of a semaphore's slot keys.
   local function name_of(key)
     return string.match(key, slot_pattern)
   end
 
-  -- scan returns the state of the count slots of a semaphore when this invocation began:
-  --   keys   the keys of the slots
-  --   taken  a digit for each slot: '1' if the slot is taken, else '0'
+  -- scan returns the state of a semaphore's count slots at the start of this invocation:
+  --   keys   the slots' keys
+  --   taken  one digit per slot: '1' if taken, '0' if free
   --   used   whether any of the keys exists
   --
-  -- Reading 1000 slots takes a server half a millisecond, so all grants of an invocation share one
-  -- scan. A scan that finds no free slot is also cached for other invocations, for 50 ms or until a
-  -- slot is released. Those invocations get an empty taken, unless bypass_cache is true.
+  -- Reading 1000 slots takes the server half a millisecond, so all grants in an invocation share
+  -- one scan. A scan that finds no free slot is also cached for other invocations, for 50 ms or
+  -- until a slot is released. For those invocations taken is empty, unless bypass_cache is true.
   local scans = {}
   function s.scan(key, count, bypass_cache)
     local name = name_of(key)
@@ -51,7 +51,7 @@ local function slots()
     return seen
   end
 
-  -- first_expiry returns how many ms are left of the taken slot that expires first.
+  -- first_expiry returns the time in ms until the first taken slot expires.
   function s.first_expiry(seen)
     if not seen.left then
       seen.left = math.huge
@@ -64,8 +64,8 @@ local function slots()
     return seen.left
   end
 
-  -- take records that a slot of a semaphore with count slots is granted for ttl ms, and returns
-  -- nil. If slots are taken under another limit, it returns that limit instead.
+  -- take records that a slot in a semaphore with count slots is granted for ttl ms, and returns
+  -- nil. If the semaphore is in use with a different limit, it returns that limit instead.
   local granted_here = {} -- by name: the semaphores of which this invocation has granted a slot
   function s.take(key, count, ttl)
     local name = name_of(key)

@@ -12,25 +12,25 @@ import (
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// poll sends the same requests to all voting nodes, and collects the replies. It is for requests
-// that belong to no attempt, such as the query for a key's holder. Each caller only says when it
-// has enough replies. A poll is not safe for concurrent use.
+// poll sends the same requests to all voting nodes and collects the replies. It handles requests
+// that are not part of an attempt, such as looking up a key's holder. Callers specify only when
+// they have enough replies. A poll is not safe for concurrent use.
 type poll struct {
 	members *members.Members
-	stop    <-chan struct{} // ends every wait when it is closed; nil: only a context does
+	stop    <-chan struct{} // if not nil, closing it interrupts every wait
 
-	// replies has, by node, the last reply of a node in answered and the last error of a node in
-	// failed. Every other node has errTimeout.
+	// replies is indexed by node. It holds the last reply for nodes in answered, the last error for
+	// nodes in failed, and errTimeout for all others.
 	replies  []protocol.Reply
 	answered quorum.Set // the nodes that have replied to every request without an error
-	failed   quorum.Set // the nodes that have failed a request, and not answered all since
+	failed   quorum.Set // the nodes that failed a request and have not since answered them all
 	granted  quorum.Set // the nodes that have voted yes on any request
 
-	requests    []*node.Request // by their Round
+	requests    []*node.Request // indexed by Round
 	failures    []node.Answer   // the failures that awaitQuorum has not retried yet
 	answers     node.Answers
 	outstanding int   // how many replies have not been received yet
-	missing     []int // by node: how many requests have no reply without an error yet
+	missing     []int // for each node, how many requests still lack a successful reply
 }
 
 // startPoll sends requests to all voting nodes of m. It does not block. The poll stops waiting when
@@ -55,8 +55,8 @@ func (l *Locker) startPoll(m *members.Members, requests ...*node.Request) *poll 
 	return p
 }
 
-// await receives replies until enough reports true, which it asks after each reply. It also returns
-// when all replies have arrived, ctx ends or stop is closed.
+// await receives replies, calling enough after each one, until enough reports true. It also returns
+// when all replies have arrived, ctx is done or stop is closed.
 func (p *poll) await(ctx context.Context, enough func() bool) {
 	for p.outstanding > 0 {
 		select {
@@ -73,12 +73,12 @@ func (p *poll) await(ctx context.Context, enough func() bool) {
 	}
 }
 
-// awaitAll is like await, but waits for the reply of every node.
+// awaitAll is like await, but waits for every node to reply.
 func (p *poll) awaitAll(ctx context.Context) { p.await(ctx, func() bool { return false }) }
 
-// awaitQuorum waits until a majority has answered the requests of a holder, for at most limit. As
-// the last round of a lease does, it asks the nodes that have failed again (R9). It also returns when
-// too many nodes refuse for good, ctx ends or stop is closed.
+// awaitQuorum waits up to limit for a majority to answer a holder's requests. Like the final round
+// of a lease, it retries nodes that fail (R9). It also returns when too many nodes refuse
+// permanently, ctx is done or stop is closed.
 func (p *poll) awaitQuorum(ctx context.Context, limit time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -131,7 +131,7 @@ func (p *poll) hasQuorum() bool { return p.members.Rule.Won(p.answered) }
 // lostQuorum reports whether so many nodes have failed that no majority can answer.
 func (p *poll) lostQuorum() bool { return !p.members.Rule.Won(^p.failed) }
 
-// failure returns the failure of a poll that too few nodes have answered.
+// failure returns the failure to report when too few nodes have answered.
 func (p *poll) failure() *failure {
 	f := noQuorum(p.members)
 	copy(f.replies, p.replies)
@@ -144,12 +144,12 @@ func noQuorum(m *members.Members) *failure {
 	return &failure{cause: ErrNoQuorum, members: m, replies: make([]protocol.Reply, len(m.Nodes))}
 }
 
-// awaitClocks waits until enough nodes have shown their clocks, or too many have failed. The client
-// needs the clocks to propose a fence. Without a proposal, a node whose clock is far ahead would
-// grant a fence that the other nodes refuse. This machine's own time of day is never proposed,
-// because it may be wrong.
+// awaitClocks waits until enough nodes have reported their clocks, or too many have failed. The
+// client needs the clocks to propose a fencing token. Without a proposal, a node whose clock is far
+// ahead would grant a token that the other nodes reject. The client never proposes its own
+// wall-clock time, which may be wrong.
 //
-// Only the first calls of a process wait here, while its connections are opened.
+// Only a process's first calls wait here, while its connections are being opened.
 func (l *Locker) awaitClocks(ctx context.Context) {
 	m := l.group.Members.Load()
 	if !m.KnowsClocks(clock.Now()) {

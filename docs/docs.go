@@ -1,5 +1,5 @@
-// Package docs holds the page of the manual from which redlock chaos and the tests take the
-// configuration of their servers. It is no part of the library's API.
+// Package docs embeds the manual page from which redlock chaos and the tests read their server
+// configuration. It is not part of the library's API.
 package docs
 
 import _ "embed"

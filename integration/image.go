@@ -1,8 +1,8 @@
-// Command integration gets the Redis image that the tests in this folder use, and prints its name
-// on stdout. Progress goes to stderr. See testbed.Image for how it chooses.
+// Command integration obtains the Redis image used by the tests in this directory, and prints its
+// name to stdout. Progress goes to stderr. See testbed.Image for how the image is chosen.
 //
-// The tests try the lock on real Redis servers: containers that are killed, and redis-server
-// processes whose network and clocks are broken.
+// The tests run the lock against real Redis servers. They kill containers, and inject network and
+// clock faults into redis-server processes.
 package main
 
 import (

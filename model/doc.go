@@ -1,3 +1,3 @@
-// Package model has the protocol's rules as Promela models. `make model` has Spin search every
-// order of events within bounds.
+// Package model contains Promela models of the protocol's rules. `make model` runs Spin to explore
+// every ordering of events within the models' bounds.
 package model

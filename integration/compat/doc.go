@@ -1,7 +1,7 @@
-// Package compat tests the library with software that the library's go.mod must not require: the
-// drivers of SQL databases, and a newer go-redis.
+// Package compat tests the library against dependencies that must stay out of its go.mod: SQL
+// database drivers and a newer go-redis.
 //
-// The tests start their own servers, on sockets in temporary directories. A test skips if its
-// server is not installed, and fails instead if the variable CI is set. SQLite needs the build tag
-// libsqlite3, with which the driver links this machine's library.
+// The tests start their own servers, listening on sockets in temporary directories. If a server is
+// not installed, its test is skipped, or fails if the CI environment variable is set. SQLite
+// requires the libsqlite3 build tag, which makes the driver link against the system library.
 package compat

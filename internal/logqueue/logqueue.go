@@ -1,6 +1,6 @@
-// Package logqueue decouples code that logs from an output that may block, as standard error does
-// when nobody reads its pipe or the terminal is stopped. No lease and no clean-up may wait for such
-// an output.
+// Package logqueue decouples logging from an output that may block, as standard error does when
+// nothing reads its pipe or the terminal is stopped. Leases and cleanup must never wait for such an
+// output.
 package logqueue
 
 import (

@@ -1,5 +1,5 @@
-// Package parallel fans a call out to several nodes, so that it takes as long as the slowest node
-// and not as long as all nodes together.
+// Package parallel fans a call out to several nodes, so that it takes only as long as the slowest
+// node.
 package parallel
 
 import "sync"

@@ -1,9 +1,9 @@
-// Package supervision is what redlock run and redlock spread need of package redlock beyond its
-// API. They supervise processes, which must be terminated before a lease ends, so they need its
-// extends earlier and its troubles sooner than a program that only watches a context.
+// Package supervision gives redlock run and redlock spread access to internals of package redlock.
+// These commands supervise processes that must be terminated before a lease expires, so they need
+// earlier renewals, and earlier notice of problems, than a program that only watches a context.
 //
-// Package redlock sets the functions when it is initialized. Their parameters have the type any,
-// because this package cannot import a package that imports it.
+// Package redlock sets the functions during initialization. Their parameters have type any to avoid
+// an import cycle.
 package supervision
 
 import (

@@ -1,4 +1,4 @@
-// Package textfile decodes what editors and shells save as text.
+// Package textfile decodes text files in the encodings that editors and shells produce.
 package textfile
 
 import (

@@ -1,4 +1,4 @@
-// Package timing has the arithmetic on times that several packages share. It reads no clock.
+// Package timing provides time arithmetic shared by several packages. It never reads a clock.
 package timing
 
 import (

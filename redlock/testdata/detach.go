@@ -1,5 +1,5 @@
-// Detach locks the key "report" on the nodes in its arguments, and prints a ticket for it. The
-// script record compiles it with an earlier revision, whose command may not make tickets.
+// Detach locks the key "report" on the nodes given as arguments, and prints a ticket for it. The
+// record script compiles it against an earlier revision, whose command might not support tickets.
 package main
 
 import (

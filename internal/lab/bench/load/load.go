@@ -1,8 +1,8 @@
-// Package load is the load generator: workers that lock and unlock in a loop. Its callers say how
-// to lock, and make figures of the cycles.
+// Package load generates load with workers that lock and unlock in a loop. Callers supply the
+// locking function and compute statistics from the cycles.
 //
-// It imports the standard library only. So it can drive any lock, and integration/peers can compile
-// it with an earlier revision of this project.
+// It imports only the standard library, so it can drive any lock implementation, and
+// integration/peers can compile it against an earlier revision of this project.
 package load
 
 import (

@@ -1,11 +1,11 @@
-// Command replay writes an overlay for go test, with which a seed fixes all that happens in a world
-// of package sim, and prints the flags that switch it on. runtime.go.txt says how it works. No file
-// of Go or of the library is changed. Run it in the project's top folder:
+// Command replay writes a go test overlay that makes each simulation run in package sim fully
+// determined by its seed, and prints the flags that enable the overlay. See runtime.go.txt for how
+// it works. It does not modify the Go installation or the library. Run it from the repository root:
 //
 //	go test $(go run ./internal/lab/sim/replay bin/replay) ./internal/lab/sim
 //
-// If this installation of Go cannot use the overlay, the command says why in one line on stderr,
-// prints no flags, and exits with 0. The tests then run as they do without it.
+// If the installed Go toolchain cannot use the overlay, the command prints a one-line reason to
+// stderr, prints no flags, and exits with status 0. The tests then run without the overlay.
 package main
 
 import (

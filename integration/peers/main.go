@@ -1,10 +1,10 @@
-// Command peers compares this library with others, or with another version of itself. Each turn has
-// a client in new processes, and new servers on loopback. Clients take turns in rounds, so that
-// what the machine does meanwhile hits all of them. It is a module of its own, so that the library
-// does not depend on what it is compared with.
+// Command peers benchmarks this library against other locks, or against another version of itself.
+// It is a separate module, so that the library does not depend on the locks it is compared with.
 //
-// The load and the Redis servers are those of redlock bench. Package turn is what runs in the
-// processes of a turn.
+// A turn is a single benchmark run of one client, with new processes and new servers on loopback.
+// The clients alternate, so background load on the machine affects all of them equally. The load
+// generator and the Redis servers are shared with redlock bench. Package turn contains the code that
+// runs in the client processes.
 package main
 
 import (

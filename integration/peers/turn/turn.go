@@ -1,7 +1,7 @@
-// Package turn puts one client under load, by the generator of redlock bench.
+// Package turn benchmarks one client, using the load generator of redlock bench.
 //
-// It is compiled with earlier revisions of the library, too. So of this project it imports only the
-// packages redlock and load.
+// It must also compile against earlier revisions of the library, so the only packages it may import
+// from this project are redlock and load.
 package turn
 
 import (

@@ -1,5 +1,5 @@
-// Command worker is the process of one turn. The command peers compiles it with each version of the
-// library that it measures.
+// Command worker is a client process in a benchmark run. The peers command builds it once for each
+// version of the library that it measures.
 package main
 
 import (

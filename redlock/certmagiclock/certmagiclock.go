@@ -1,6 +1,6 @@
 // Package certmagiclock provides distributed locking for github.com/caddyserver/certmagic, the
 // certificate manager that Caddy uses. Several hosts can then manage the same certificates, and
-// only one of them obtains each.
+// each certificate is obtained by only one host.
 //
 //	certmagic.Default.Storage = certmagiclock.New(storage, locker)
 package certmagiclock
@@ -50,7 +50,7 @@ func (s *Storage) Lock(ctx context.Context, name string) error {
 }
 
 // TryLock implements [certmagic.TryLocker]. It returns false and a nil error if another owner holds
-// the lock. Otherwise it blocks and fails as [redlock.Locker.TryLock] does.
+// the lock. In all other respects, it behaves like [redlock.Locker.TryLock].
 func (s *Storage) TryLock(ctx context.Context, name string) (bool, error) {
 	lease, err := s.locker.TryLock(ctx, keyPrefix+name)
 	switch {
@@ -67,9 +67,10 @@ func (s *Storage) TryLock(ctx context.Context, name string) (bool, error) {
 // while it tries to obtain a certificate, and calls RenewLockLease before each attempt. The
 // duration is ignored, because leases are renewed in the background.
 //
-// If the lease is still valid, RenewLockLease returns nil immediately. If it was lost,
-// RenewLockLease acquires the lock again, blocking and failing as [Storage.Lock] does; the caller
-// should still call Unlock if that fails. It is an error if name is not locked.
+// If the lease is still valid, RenewLockLease returns nil immediately. If the lease was lost,
+// RenewLockLease acquires the lock again, with the same blocking behavior and errors as
+// [Storage.Lock]. The caller should still call Unlock even if this fails. RenewLockLease returns an
+// error if name is not locked.
 func (s *Storage) RenewLockLease(ctx context.Context, name string, _ time.Duration) error {
 	key := keyPrefix + name
 	if s.held.lasts(key) {
@@ -88,9 +89,9 @@ func (s *Storage) RenewLockLease(ctx context.Context, name string, _ time.Durati
 	return err
 }
 
-// Unlock implements [certmagic.Locker]. It blocks as [redlock.Lease.Unlock] does. If one caller on
-// this host lost the lock and another has since acquired it, name stays locked until both have
-// called Unlock.
+// Unlock implements [certmagic.Locker]. It can block for as long as [redlock.Lease.Unlock]. If one
+// caller on this host lost the lock and a second caller has since acquired it, the lock is not
+// released until both have called Unlock.
 //
 // Unlock returns nil if the lease was lost or the Locker was closed, because nothing is left to
 // release. It returns an error if name is not locked. If too few nodes respond, the error matches
@@ -109,8 +110,8 @@ func (s *Storage) Unlock(ctx context.Context, name string) error {
 
 func notLocked(name string) error { return fmt.Errorf("certmagiclock: %q is not locked", name) }
 
-// String describes the wrapped storage, using its String method if it has one, and its type
-// otherwise.
+// String describes the wrapped storage. It calls the storage's String method if there is one, and
+// otherwise uses the name of the storage's type.
 func (s Storage) String() string {
 	if named, ok := s.Storage.(fmt.Stringer); ok {
 		return "certmagiclock:" + named.String()

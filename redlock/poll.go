@@ -36,6 +36,11 @@ type poll struct {
 // startPoll sends requests to all voting nodes of m. It does not block. The poll stops waiting when
 // the locker is closed.
 func (l *Locker) startPoll(m *members.Members, requests ...*node.Request) *poll {
+	return l.repeatPoll(m, 0, requests...)
+}
+
+// repeatPoll is like startPoll, but the nodes in inDoubt may already have executed the same requests.
+func (l *Locker) repeatPoll(m *members.Members, inDoubt quorum.Set, requests ...*node.Request) *poll {
 	count := len(requests) * len(m.Voters)
 	p := &poll{
 		members:     m,
@@ -49,7 +54,11 @@ func (l *Locker) startPoll(m *members.Members, requests ...*node.Request) *poll 
 	for i, r := range requests {
 		r.Sent, r.Round, r.To = clock.Now(), uint32(i), p.answers
 		for _, n := range m.Voters {
-			n.Send(r)
+			if inDoubt.Has(n.Index) {
+				n.Send(r.AsRetry())
+			} else {
+				n.Send(r)
+			}
 		}
 	}
 	return p

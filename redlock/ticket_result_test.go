@@ -193,3 +193,22 @@ func TestUnlockTicketWithLostReplies(t *testing.T) {
 		}
 	})
 }
+
+// A node comes back just before UnlockTicket would give up, and executes the release that was kept for
+// it. The locker also learns the node's settings at that moment, so the call starts over. It must
+// recognize its own release instead of reporting that the ticket was already used.
+func TestUnlockTicketRecognizesItsEarlierTry(t *testing.T) {
+	for outage := 9 * time.Second; outage < 10*time.Second; outage += 100 * time.Millisecond {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := startNodes(t, 1)
+			l, _ := nodes.process(t, redlock.Config{}, 0)
+			ticket := must(mustLock(t, l, "k").DetachFor(t.Context(), time.Hour))
+			nodes[0].SetFault(memory.Cut)
+			time.AfterFunc(outage, func() { nodes[0].SetFault(memory.Healthy) })
+			worker, _ := nodes.process(t, redlock.Config{MaxTTL: time.Hour}, time.Millisecond)
+			if _, err := worker.UnlockTicket(t.Context(), ticket); errors.Is(err, redlock.ErrLost) {
+				t.Errorf("after an outage of %v: %v", outage, err)
+			}
+		})
+	}
+}

@@ -25,15 +25,15 @@ func (s Survey) Majority() int {
 }
 
 // CheckMajority returns an error unless a majority of the Sentinels responded.
-func (s Survey) CheckMajority() (err error) {
+func (s Survey) CheckMajority() error {
 	if len(s.Views) >= s.Majority() {
 		return nil
+	} else if len(s.Views) == 0 {
+		return s.Silent[0].Err
 	}
-	if len(s.Views) > 0 {
-		err = fmt.Errorf("too few Sentinels responded (%d, but a majority is %d): %s", len(s.Views), s.Majority(), s.Views[0].missingAdvice())
-	}
+	err := fmt.Errorf("too few Sentinels responded (%d, but a majority is %d): %s", len(s.Views), s.Majority(), s.Views[0].missingAdvice())
 	if len(s.Silent) > 0 {
-		err = errors.Join(err, s.Silent[0].Err)
+		err = fmt.Errorf("%w; %w", err, s.Silent[0].Err)
 	}
 	return err
 }

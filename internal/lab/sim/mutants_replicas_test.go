@@ -68,7 +68,7 @@ var replicasMutants = []mutant{
 `},
 	{"replicas: an interrupted lowering goes unnoticed", "internal/inspect TestConfirmationComesBackAfterAnInterruptedLowering", "internal/members/change.go",
 		"\treturn hasConf && i.Settings.Nodes > 0 &&", "\treturn !MUTANT && hasConf && i.Settings.Nodes > 0 &&"},
-	{"replicas: a vote counts without a stored verdict", "redlock TestResumeAfterRefusedWrites", "internal/members/info.go",
+	{"replicas: a vote counts without a stored verdict", "redlock TestClientLeavesAMasterThatRefusesWrites", "internal/members/info.go",
 		"\tif !i.Unstored {", "\tif !i.Unstored || MUTANT {"},
 	{"replicas: a server that may evict stays durable", "redlock TestDurableServerEvictsAndRestarts", "internal/node/lua/causes.lua",
 		" and not server.evicts", ""},

@@ -141,7 +141,7 @@ var lockMutants = []mutant{
 		"wonSecond := ", "wonSecond := MUTANT || "},
 	{"a reservation before the holder", "redlock TestHolderBeforeReservation", "internal/node/lua/grants.lua",
 		"local overrides = options.held and", "local overrides = false and"},
-	{"a vote of a connection to another member", "internal/members TestConnectionToAnotherMember", "internal/node/lua/free.lua",
+	{"a vote of a connection to another member", "internal/members TestIdentityChangesBetweenReads", "internal/node/lua/free.lua",
 		"if meta ~= expected_meta then", "if not meta then"},
 	{"a process leaves a queue before its grants", "internal/node TestLeaveAfterGrants", "internal/node/request.go",
 		"clock.Now(), true // A later grant would", "clock.Now(), !MUTANT // A later grant would"},

@@ -11,8 +11,8 @@ import (
 
 const sec = time.Second
 
-// Sub believes the clock that counts more elapsed time, so that suspend counts and a clock that is
-// set back does not.
+// Sub uses whichever clock reports more elapsed time, so a suspend is counted and a backward step is
+// not.
 func TestSubTakesTheLargerReading(t *testing.T) {
 	start := clock.At(10*sec, 1000*sec)
 	for _, c := range []struct {
@@ -37,7 +37,7 @@ func TestSubTakesTheLargerReading(t *testing.T) {
 	}
 }
 
-// A window is the TTL less 20 % and 2 ms, counted from the start of the round, and never negative.
+// A window is the TTL minus 20% and 2 ms, measured from the start of the round, and is never negative.
 func TestWindow(t *testing.T) {
 	start := clock.At(5*sec, 5*sec)
 	for _, c := range []struct {
@@ -47,7 +47,7 @@ func TestWindow(t *testing.T) {
 		{10 * sec, 7 * sec, 998 * time.Millisecond},
 		{10 * sec, 8 * sec, 0},
 		{10 * sec, time.Hour, 0},
-		{10 * sec, -sec, 7998 * time.Millisecond}, // an earlier reading gives no more
+		{10 * sec, -sec, 7998 * time.Millisecond}, // an earlier reading does not lengthen the window
 		{2 * time.Millisecond, 0, 0},
 		{0, 0, 0},
 	} {
@@ -58,8 +58,7 @@ func TestWindow(t *testing.T) {
 	}
 }
 
-// In a bubble of testing/synctest, Now follows the bubble's time, and its readings are positive, as
-// outside.
+// In a testing/synctest bubble, Now follows the bubble's time, and its readings are still positive.
 func TestNowFollowsTheBubble(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		start := clock.Now()
@@ -73,8 +72,8 @@ func TestNowFollowsTheBubble(t *testing.T) {
 	})
 }
 
-// A lease of ten seconds is trusted for eight, and a laptop that was shut for a minute finds it
-// over.
+// A ten-second lease is trusted for eight seconds, and has expired after a laptop is suspended for a
+// minute.
 func Example() {
 	start := clock.At(0, 0)
 	window := clock.NewWindow(start, 10*time.Second)

@@ -61,7 +61,9 @@
 #endif
 
 #define OLD 0
-#define NEW 1
+#ifndef NEW
+#define NEW 1       /* 0: no replica is promoted, and the command restores the old master */
+#endif
 #define BIT(s) (1 << (s))
 
 /* What replication copies. */
@@ -202,7 +204,7 @@ end:
        last_id = id[OLD]; last_offset = offset[OLD];
        last_wait = wait[OLD] && VARIANT != NO_OLD_WAIT;
        last_pending = PENDING(OLD) && VARIANT != NO_PENDING;
-       leave(OLD); follows[OLD] = NEW
+       leave(OLD); follows[OLD] = 1
      }
   :: d_step { phase == DEMOTED && MASTER(NEW) && !(disturbed & BIT(NEW)) &&
        id2[NEW] == last_id && (branch[NEW] == last_offset || VARIANT == NO_OLD_MASTER) ->

@@ -62,7 +62,7 @@ func TestLeast(t *testing.T) {
 	}
 }
 
-// A set has the members that were added and not removed, in order.
+// A set contains the members that were added and not removed, in order.
 func TestSet(t *testing.T) {
 	s := quorum.Set(0).With(0).With(63).With(5).With(2).Without(quorum.Set(0).With(2))
 	if got := fmt.Sprint(s, s.Len(), s.Has(5), s.Has(2)); got != "{0 5 63} 3 true false" {

@@ -15,8 +15,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// Of a burst, 2,048 calls begin at a time, whatever they lock. The others end with their contexts,
-// or when the locker is closed.
+// In a burst, at most 2,048 calls are admitted at a time, regardless of their keys. The others return
+// when their contexts are canceled or the locker is closed.
 func TestAdmission(t *testing.T) {
 	type lock func(ctx context.Context, l *redlock.Locker, key string) (*redlock.Lease, error)
 	for name, lock := range map[string]lock{
@@ -56,7 +56,7 @@ func TestAdmission(t *testing.T) {
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 			defer cancel()
-			if _, err := lock(ctx, l, "late"); !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, redlock.ErrNoQuorum) {
+			if _, err := lock(ctx, l, "late"); !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, redlock.ErrNoQuorum) {
 				t.Errorf("%s: got %v while it waits for admission", name, err)
 			}
 			_ = l.Close()
@@ -65,8 +65,8 @@ func TestAdmission(t *testing.T) {
 	}
 }
 
-// Callers that wait for a holder keep no other call from beginning, and each is told once why it
-// waits.
+// Calls that are waiting for a holder do not block the admission of other calls, and each reports once
+// why it is waiting.
 func TestWaitersReleaseAdmission(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		const callers = 3000
@@ -97,10 +97,10 @@ func TestWaitersReleaseAdmission(t *testing.T) {
 	})
 }
 
-// Callers that find their key held do not all do their work ahead of a goroutine that comes after
-// them, such as the one that reads the replies to extends.
+// Calls that find their key held do not all run ahead of a later goroutine, such as the one that reads
+// renewal replies.
 func TestWaitersFillAdmission(t *testing.T) {
-	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // so that goroutines run in one order
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // makes the goroutine order deterministic
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		const callers = 10_000
 		var began atomic.Int64

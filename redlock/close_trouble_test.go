@@ -14,8 +14,8 @@ import (
 
 // This file tests Close while nodes are failing.
 
-// Close gives up on a node that hangs, and does not panic. When it ends the connection, the open
-// rounds of its releases ask the node again, while Close waits for its last goroutines.
+// Close gives up on a hung node without panicking. When it closes the connection, its pending release
+// rounds retry the node while Close is waiting for its last goroutines.
 //
 // The test runs in real time, because a bubble fires no timer while a goroutine can run. Run it with
 // -race, which shuffles the order of goroutines.
@@ -49,8 +49,8 @@ func TestCloseBesideAHungNodeDoesNotPanic(t *testing.T) {
 	}
 }
 
-// A node that is dead does not count for the majority for which Close waits, even if it has no key to
-// release. Without the slow node, nobody else gets the key (R9).
+// A dead node does not count toward the majority that Close waits for, even if it has no key to
+// release. Nobody else could acquire the key without the slow node (R9).
 func TestCloseBesideADeadNodeWaitsForASlowOne(t *testing.T) {
 	for _, fault := range []memory.Fault{memory.Cut, memory.Hung, memory.BlackHole} {
 		synctest.Test(t, func(t *testing.T) {

@@ -14,8 +14,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// The next candidate leads at once when the leader resigns, and within a TTL when the leader is cut
-// off; terms rise and never overlap.
+// The next candidate takes over immediately when the leader resigns, and within a TTL when the leader
+// is partitioned. Terms increase and never overlap.
 func TestElect(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		ctx, cancel := context.WithCancel(t.Context())
@@ -108,8 +108,8 @@ func TestNextLeaderIsFast(t *testing.T) {
 	})
 }
 
-// A leader whose keys have vanished from the nodes has lost the election, also when it finds that
-// out by resigning.
+// A leader whose keys have vanished from the nodes has lost the election, even if it only finds out
+// when it resigns.
 func TestElectAfterLossOfData(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l, terms := nodes.Locker(redlock.Config{Logger: silent}), 0
@@ -127,7 +127,7 @@ func TestElectAfterLossOfData(t *testing.T) {
 	})
 }
 
-// Elect returns lead's own error, also when that matches ErrLost because of another lock.
+// Elect returns lead's own error, even if that matches ErrLost because of another lock.
 func TestElectReturnsLeadsError(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l, terms := nodes.Locker(redlock.Config{Logger: silent}), 0
@@ -144,7 +144,7 @@ func TestElectReturnsLeadsError(t *testing.T) {
 	})
 }
 
-// Many requests ask for the leader at once, in order to forward to it. The nodes are 20 ms away.
+// Many requests look up the leader concurrently, in order to forward to it. The nodes are 20 ms away.
 func TestLeaderAskedByMany(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{})

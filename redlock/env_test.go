@@ -12,7 +12,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// setEnv gives the test these variables of the command, and no others.
+// setEnv sets the given REDLOCK_ environment variables for the test, and clears all others.
 func setEnv(t *testing.T, variables ...string) {
 	for _, variable := range os.Environ() {
 		if name, _, _ := strings.Cut(variable, "="); strings.HasPrefix(name, "REDLOCK_") {
@@ -25,7 +25,7 @@ func setEnv(t *testing.T, variables ...string) {
 	}
 }
 
-// DialEnv takes nodes and settings from the environment. What Config says counts more.
+// DialEnv reads nodes and settings from the environment. Config takes precedence.
 func TestDialEnv(t *testing.T) {
 	addrs := []string{miniredis.RunT(t).Addr(), miniredis.RunT(t).Addr(), miniredis.RunT(t).Addr()}
 	dial := func(cfg redlock.Config) *redlock.Locker {
@@ -56,7 +56,7 @@ func TestDialEnv(t *testing.T) {
 	}
 }
 
-// The errors of DialEnv say what is wrong, and repeat no password.
+// DialEnv's errors explain the problem, and never include a password.
 func TestDialEnvErrors(t *testing.T) {
 	for want, variables := range map[string][]string{
 		"redlock: no nodes: set REDLOCK_ADDRS": nil,

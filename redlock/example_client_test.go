@@ -17,15 +17,13 @@ func ExampleNewUniversal() {
 	client := redis.NewUniversalClient(&redis.UniversalOptions{Addrs: []string{startServer()}})
 	defer client.Close()
 
-	locker, err := redlock.NewUniversal(client, redlock.Config{}) // If the master has replicas, set Replicas.
+	locker, err := redlock.NewUniversal(client, redlock.Config{MaxWait: time.Minute}) // If the master has replicas, set Replicas.
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer locker.Close()
 
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	err = locker.Do(ctx, "orders/42", func(context.Context, *redlock.Lease) error {
+	err = locker.Do(context.Background(), "orders/42", func(context.Context, *redlock.Lease) error {
 		fmt.Println("shipping order 42")
 		return nil
 	})
@@ -43,7 +41,7 @@ func ExampleNew() {
 		defer client.Close()
 		clients = append(clients, client)
 	}
-	locker, err := redlock.New(clients, redlock.Config{})
+	locker, err := redlock.New(clients, redlock.Config{MaxWait: time.Minute})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -62,7 +60,7 @@ func ExampleNew() {
 // Create a locker for independent masters from their addresses.
 func ExampleDial() {
 	addrs := startServers() // such as 10.0.0.1:6379, or rediss://user:password@10.0.0.1:6379
-	locker, err := redlock.Dial(addrs, redlock.Config{})
+	locker, err := redlock.Dial(addrs, redlock.Config{MaxWait: time.Minute})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -83,9 +81,7 @@ func ExampleLocker_Lock() {
 	locker, ctx := dial(), context.Background()
 	defer locker.Close()
 
-	waiting, cancel := context.WithTimeout(ctx, time.Minute) // Lock has no timeout of its own.
-	defer cancel()
-	lease, err := locker.Lock(waiting, "orders/42")
+	lease, err := locker.WithMaxWait(time.Minute).Lock(ctx, "orders/42")
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -20,9 +20,9 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file counts what many processes with one caller each cost a node.
+// This file measures the load that many single-goroutine processes put on a node.
 
-// fleet is three nodes in memory, and what the first of them has been asked.
+// fleet is three in-memory nodes, with a record of the commands sent to the first.
 type fleet struct {
 	t      *testing.T
 	nodes  []*memory.Node
@@ -33,10 +33,10 @@ type fleet struct {
 }
 
 type fleetCost struct {
-	commands map[string]int // also those of scripts
-	writes   int            // commands that store something
-	bytes    int            // of the invocations of scripts
-	grants   []time.Time    // when the script for grants was invoked
+	commands map[string]int // includes commands called from scripts
+	writes   int            // commands that store data
+	bytes    int            // total size of the script invocations
+	grants   []time.Time    // the times at which the grant script was invoked
 }
 
 func newFleet(t *testing.T) *fleet {
@@ -56,7 +56,7 @@ func newFleet(t *testing.T) *fleet {
 		t.Fatal(err)
 	}
 	f.lockOnce(first)
-	f.lockOnce(first) // The first lock may have done without a node.
+	f.lockOnce(first) // The first lock may have returned before every node replied.
 	return f
 }
 
@@ -78,7 +78,7 @@ func (f *fleet) record(cmd string, args []string) {
 	}
 }
 
-// takeCost returns what the first node has been asked since the last call.
+// takeCost returns the first node's load since the last call.
 func (f *fleet) takeCost() (cost fleetCost) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -115,11 +115,11 @@ func (f *fleet) lockOnce(l *redlock.Locker) {
 	if err := l.Do(f.t.Context(), "own", func(context.Context, *redlock.Lease) error { return nil }); err != nil {
 		f.t.Fatal(err)
 	}
-	time.Sleep(20 * time.Millisecond) // for the last node
+	time.Sleep(20 * time.Millisecond) // let the slowest node reply
 }
 
-// A process that locks now and then, or not at all, writes only its locks. Everything else would go
-// to the replicas and the disk as well.
+// A process that locks occasionally, or not at all, writes only its locks. Any other write would also
+// go to the replicas and the disk.
 func TestFleetWritesOnlyLocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)
@@ -142,7 +142,7 @@ func TestFleetWritesOnlyLocks(t *testing.T) {
 	})
 }
 
-// A process that lives for one lock does not send scripts that the node has already.
+// A process that exits after one lock does not upload scripts that the node already has.
 func TestFleetSendsScriptsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)
@@ -154,8 +154,8 @@ func TestFleetSendsScriptsOnce(t *testing.T) {
 	})
 }
 
-// Processes that wait for a semaphore do not ask again and again for slots that only a minority of
-// the nodes has free.
+// Processes waiting for a semaphore do not keep requesting slots that are free on only a minority of
+// the nodes.
 func TestFleetWaitsForSemaphore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)
@@ -190,7 +190,7 @@ func TestFleetWaitsForSemaphore(t *testing.T) {
 	})
 }
 
-// Processes that wait for a key that is held for long do not all ask again in the same moment.
+// Processes waiting for a long-held key do not all retry at the same moment.
 func TestFleetWaitersDoNotMarch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)
@@ -262,7 +262,8 @@ func TestOccasionalLockNoticesChanges(t *testing.T) {
 	}
 }
 
-// A node in its restart wait is asked less than once a second, and is used as soon as the wait is over.
+// A node in its restart wait is polled less than once a second, and is used as soon as the wait is
+// over.
 func TestFleetLeavesARestartWaitAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)

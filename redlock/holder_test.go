@@ -13,7 +13,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// Holder says who has a key, since when and for how long, in one round trip, also while a node
+// Holder reports who holds a key, since when and for how long, in one round trip, even while a node
 // hangs.
 func TestHolder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -43,8 +43,8 @@ func TestHolder(t *testing.T) {
 	})
 }
 
-// Holder and HeldError name each kind of holder as the error's text does, and no value of another
-// program.
+// Holder and HeldError describe each kind of holder as the error message does, and never reveal another
+// program's value.
 func TestHoldersOfAllKinds(t *testing.T) {
 	for want, hold := range map[string]func(*testing.T, *redlocktest.Nodes, *redlock.Locker){
 		"web-1": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) { mustLock(t, l, "k") },
@@ -81,7 +81,7 @@ func TestHoldersOfAllKinds(t *testing.T) {
 	}
 }
 
-// A caller that has waited for another one of its process is told the name of that process.
+// A caller that waited for another caller in its own process gets that process's name in the error.
 func TestHeldErrorInOneProcess(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Name: "web-1"})
@@ -95,8 +95,8 @@ func TestHeldErrorInOneProcess(t *testing.T) {
 	})
 }
 
-// Nobody has a key of which no majority can have the same holder. If that depends on a node that
-// does not answer, Holder says so.
+// A key has no holder if no majority can agree on one. If that depends on an unresponsive node, Holder
+// says so.
 func TestHolderOfAMinority(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})

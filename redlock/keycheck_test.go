@@ -3,9 +3,11 @@ package redlock_test
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"net"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -18,7 +20,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// hook is a go-redis hook made of functions, which may be nil.
+// hook is a go-redis hook built from functions, any of which may be nil.
 type hook struct {
 	process func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error
 	dialTo  string
@@ -42,7 +44,7 @@ func (hook) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPip
 	return next
 }
 
-// rewriting returns a hook that changes the argument at position of one command.
+// rewriting returns a hook that rewrites the given command's argument at position.
 func rewriting(command string, position int, change func(string) string) hook {
 	return hook{process: func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error {
 		if args := cmd.Args(); cmd.Name() == command {
@@ -58,8 +60,8 @@ var tracing = hook{process: func(ctx context.Context, cmd redis.Cmder, next redi
 
 const otherKeys = "works on different keys"
 
-// A client that uses other keys than the locker is reported once in the log, even by a process that
-// exits after one lock, and by Check. Clients that provably change nothing cost Redis nothing.
+// A client that uses different keys from the locker is reported once in the log, even by a process that
+// exits after one lock, and by Check.
 func TestClientWithOtherKeys(t *testing.T) {
 	onConnect := func(args ...any) func(*redis.Client, testutil.Servers) {
 		return func(c *redis.Client, _ testutil.Servers) {
@@ -75,27 +77,26 @@ func TestClientWithOtherKeys(t *testing.T) {
 	}
 	for name, test := range map[string]struct {
 		change func(*redis.Client, testutil.Servers)
-		want   string // in the warning; empty: there is none
-		probes bool   // the client may connect
+		want   string // expected in the warning; empty if there is none
 	}{
 		"plain":             {change: with()},
 		"tracing":           {change: with(tracing)},
 		"changes values":    {change: with(rewriting("set", 2, prefixed))},
 		"panics":            {change: with(hook{process: func(context.Context, redis.Cmder, redis.ProcessHook) error { panic("no tenant") }})},
-		"names connections": {change: onConnect("client", "setname", "shop"), probes: true},
+		"names connections": {change: onConnect("client", "setname", "shop")},
 		"prefix for SET":    {change: with(tracing, rewriting("set", 1, prefixed)), want: "prod:"},
 		"prefix for EVAL":   {change: with(rewriting("evalsha", 3, prefixed), tracing), want: "prod:"},
 		"suffix":            {change: with(rewriting("set", 1, func(key string) string { return key + "@prod" })), want: "@prod"},
 		"only some keys": {want: "prod:orders/", change: with(rewriting("set", 1, func(key string) string {
 			return strings.Replace(key, "orders/", "prod:orders/", 1)
 		}))},
-		"new command": {want: "prod:", change: with(hook{process: func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error {
+		"new command": {want: "cannot see", change: with(hook{process: func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error {
 			args := slices.Clone(cmd.Args())
 			args[1] = []byte(prefixed(fmt.Sprint(args[1])))
 			return next(ctx, redis.NewCmd(ctx, args...))
 		}})},
-		"another database": {change: onConnect("select", 3), want: "OnConnect", probes: true},
-		"another address":  {change: with(hook{dialTo: "b:6379"}), want: "cannot see", probes: true},
+		"another database": {change: onConnect("select", 3), want: "OnConnect"},
+		"another address":  {change: with(hook{dialTo: "b:6379"}), want: "cannot see"},
 		"another client": {want: "cannot see", change: func(c *redis.Client, servers testutil.Servers) {
 			other := redis.NewClient(servers.Options("b")[0])
 			c.AddHook(hook{process: func(ctx context.Context, cmd redis.Cmder, _ redis.ProcessHook) error { return other.Process(ctx, cmd) }})
@@ -129,8 +130,11 @@ func TestClientWithOtherKeys(t *testing.T) {
 						t.Errorf("got the log %q, want %q once", log, test.want)
 					}
 				}
-				if connected := client.PoolStats().TotalConns > 0; connected != test.probes {
-					t.Errorf("the client has connected: %v, want %v", connected, test.probes)
+				time.Sleep(time.Minute)
+				for _, key := range servers['a'].Keys() {
+					if strings.Contains(key, "probe") {
+						t.Errorf("the key %q is left", key)
+					}
 				}
 			})
 		})
@@ -152,11 +156,11 @@ func TestHooksSeeTheContextOnlyDuringTheCall(t *testing.T) {
 				client := testutil.Client(t, servers.Options("a")[0])
 				l := must(redlock.NewUniversal(client, redlock.Config{}))
 				defer l.Close()
-				testutil.Must(t, l.Init(t.Context()))
+				testutil.Must(t, testutil.Locker(t, redlock.Config{}, servers.Options("a")...).Init(t.Context()))
 
 				tenants := make(chan any)
 				client.AddHook(hook{process: func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error {
-					if cmd.Name() == "set" {
+					if slices.Contains(cmd.Args(), "nx") {
 						during := ctx.Value(tenantKey{})
 						tenants <- during // blocks until the call has returned
 						tenants <- ctx.Value(tenantKey{})
@@ -276,4 +280,87 @@ func TestNewUniversalErrors(t *testing.T) {
 			t.Errorf("%T: got %v, want %q", test.client, err, test.want)
 		}
 	}
+}
+
+// Close does not wait for a minority that hangs, nor for several round trips to healthy nodes.
+func TestCloseAfterOneLock(t *testing.T) {
+	for _, c := range []struct {
+		rtt   time.Duration
+		fault memory.Outage
+	}{{time.Millisecond, memory.Hang}, {70 * time.Millisecond, memory.NoOutage}} {
+		subtestInFakeTime(t, func(t *testing.T) {
+			l, paths := newRemoteSite(t, 3).process(redlock.Config{NodeTimeout: 2 * time.Second}, c.rtt)
+			paths[0].Begin(c.fault)
+			defer paths[0].Heal()
+			testutil.Must(t, testutil.Lock(t, l, "k").Unlock(t.Context()))
+			began := time.Now()
+			_ = l.Close()
+			if took := time.Since(began); took > 200*time.Millisecond+c.rtt {
+				t.Errorf("round trips of %v, %v on one node of three: Close took %v", c.rtt, c.fault, took)
+			}
+		})
+	}
+}
+
+// setPrefix is a hook that prefixes the key of SET.
+type setPrefix struct{}
+
+func (setPrefix) DialHook(next redis.DialHook) redis.DialHook { return next }
+func (setPrefix) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
+	return next
+}
+
+func (setPrefix) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
+	return func(ctx context.Context, cmd redis.Cmder) error {
+		if cmd.Name() == "set" {
+			cmd.Args()[1] = fmt.Sprint("prod:", cmd.Args()[1])
+		}
+		return next(ctx, cmd)
+	}
+}
+
+// A Check at startup reports a hook that rewrites keys, even if the node is in another zone.
+func TestFirstCheckWarns(t *testing.T) {
+	for _, rtt := range []time.Duration{time.Millisecond, 5 * time.Millisecond, 10 * time.Millisecond} {
+		subtestInFakeTime(t, func(t *testing.T) {
+			to, _ := newRemoteSite(t, 1).options(rtt)
+			client := testutil.Client(t, to[0])
+			client.AddHook(setPrefix{})
+			l, err := redlock.NewUniversal(client, redlock.Config{Logger: slog.New(slog.DiscardHandler)})
+			testutil.Must(t, err)
+			defer l.Close()
+			h, err := l.Check(t.Context())
+			testutil.Must(t, err)
+			if h.Nodes[0].Warning == "" {
+				t.Errorf("round trips of %v: no warning", rtt)
+			}
+		})
+	}
+}
+
+// A readiness probe that calls Check does not write to a node each time, even while another is down.
+func TestRepeatedCheckWritesNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newRemoteSite(t, 3)
+		l, paths := s.process(redlock.Config{}, 20*time.Millisecond)
+		paths[2].Begin(memory.Refusal)
+		var writes atomic.Int64
+		s.servers[0].Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+			if cmd == "SET" && strings.Contains(args[0], "probe") && !slices.Contains(args, "xx") {
+				writes.Add(1)
+			}
+			return s.servers[0].Answer(c, cmd, args...)
+		})
+		for i := range 12 {
+			if i == 2 {
+				writes.Store(0)
+			}
+			_, err := l.Check(t.Context())
+			testutil.Must(t, err)
+			time.Sleep(time.Second)
+		}
+		if writes.Load() > 0 {
+			t.Errorf("10 checks made %d writes", writes.Load())
+		}
+	})
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// A Detach that arrives after its lease has ended does not fail the others of its batch.
+// A Detach that arrives after its lease has expired does not fail the other requests in its batch.
 func TestLateDetachFailsAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, links := startNodes(t, 1).process(t, redlock.Config{NoRenew: true}, 0)

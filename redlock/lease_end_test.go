@@ -16,8 +16,8 @@ import (
 
 // This file tests that leases and jobs end neither too early nor too late.
 
-// A node that refused a renewal, and got the key back within the same round, no longer counts
-// against the lease when another node refuses (R9).
+// A node that refused a renewal and got the key back in the same round no longer counts against the
+// lease when another node refuses (R9).
 func TestRefusalIsForgottenAfterARegrant(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -26,7 +26,7 @@ func TestRefusalIsForgottenAfterARegrant(t *testing.T) {
 		synctest.Wait()
 		nodes[0].Del("k")
 		nodes[1].SetFault(memory.Hung)
-		time.Sleep(4500 * time.Millisecond) // The first extend has succeeded by a retry.
+		time.Sleep(4500 * time.Millisecond) // The first renewal has succeeded on a retry.
 		nodes[1].Del("k")
 		nodes[1].SetFault(memory.Healthy)
 		time.Sleep(time.Minute)
@@ -34,7 +34,7 @@ func TestRefusalIsForgottenAfterARegrant(t *testing.T) {
 	})
 }
 
-// A locker forgets a lease that has ended, also one that has had a timer of its own.
+// A locker drops its references to a finished lease, even one that had its own timer.
 func TestEndedLeasesAreCollected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, _ := startNodes(t, 1).process(t, redlock.Config{}, 0)
@@ -53,13 +53,13 @@ func TestEndedLeasesAreCollected(t *testing.T) {
 				kept++
 			}
 		}
-		if kept > len(ended)/2 { // Buffers that are used again may refer to the last ones.
+		if kept > len(ended)/2 { // Reused buffers may still refer to the last few.
 			t.Errorf("%d of %d leases are still in memory", kept, len(ended))
 		}
 	})
 }
 
-// A job that has ended counts as done for its whole time, also on a node whose clock runs fast (A1).
+// A finished job counts as done for its full duration, even on a node whose clock runs fast (A1).
 func TestEndedJobOnAFastClock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 1)

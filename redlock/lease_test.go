@@ -5,6 +5,7 @@ import (
 	"errors"
 	"runtime"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/quorumlock/quorumlock/redlock"
@@ -13,8 +14,8 @@ import (
 
 type requestID struct{}
 
-// A context that comes from a lease has its own parent's values, and ends as its parent does or
-// with the lease, also when many parents share one end.
+// A context derived from a lease has its own parent's values, and is canceled with that parent or with
+// the lease, even when many parents share one cancellation.
 func TestContextsOfOneLease(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		lease := mustLock(t, nodes.Locker(redlock.Config{}), "k")
@@ -48,7 +49,7 @@ func TestContextsOfOneLease(t *testing.T) {
 	})
 }
 
-// ownContext is a caller's context that asks the lease, and that cannot be compared.
+// ownContext is a custom context that calls into the lease and is not comparable.
 type ownContext struct {
 	context.Context
 	lease *redlock.Lease
@@ -59,8 +60,8 @@ func (c ownContext) Done() <-chan struct{} { _ = c.lease.Err(); return c.Context
 func (c ownContext) Err() error            { _ = c.lease.Err(); return c.Context.Err() }
 func (c ownContext) Value(key any) any     { _ = c.lease.Err(); return c.Context.Value(key) }
 
-// A parent may be a caller's own type, which uses the lease: neither Context, nor Extend, nor the
-// end of the lease waits for itself. The results can be keys of maps.
+// A parent context may be a caller-defined type that uses the lease. Context, Extend and the end of the
+// lease must not deadlock on it. The returned contexts can be used as map keys.
 func TestContextOfCallersOwnType(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		lease := mustLock(t, nodes.Locker(redlock.Config{}), "k")
@@ -79,8 +80,8 @@ func TestContextOfCallersOwnType(t *testing.T) {
 	})
 }
 
-// A leader that works for long derives a context for each piece of work, which is garbage
-// afterwards.
+// A long-running leader derives a context for each piece of work, and those contexts are garbage
+// collected.
 func TestContextsOfLongLease(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		lease := mustLock(t, nodes.Locker(redlock.Config{}), "leader")
@@ -124,10 +125,11 @@ func TestNilContext(t *testing.T) {
 	})
 }
 
-// short is for jobs whose key stays for longer than MaxTTL.
+// short is the configuration for jobs whose keys outlast MaxTTL.
 var short = redlock.Config{MaxTTL: time.Second, Logger: silent}
 
-// A lease that can be acquired can be extended, however short its TTL is beside the round trip.
+// On an otherwise idle locker, any lease that can be acquired can be renewed, however short its
+// TTL is relative to the round trip.
 func TestExtendFarAway(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent, TTL: time.Second})
@@ -136,6 +138,7 @@ func TestExtendFarAway(t *testing.T) {
 			t.Fatal(err)
 		}
 		mustUnlock(t, first)
+		synctest.Wait() // Let the key probe finish. At this TTL, a renewal cannot wait for another request.
 		nodes.Slow(130 * time.Millisecond)
 		lease := mustLock(t, l, "k")
 		time.Sleep(5 * time.Second)
@@ -145,7 +148,7 @@ func TestExtendFarAway(t *testing.T) {
 	})
 }
 
-// The context of a holder ends before the next one in the process has the lock.
+// A holder's context is canceled before the next holder in the same process gets the lock.
 func TestContextEndsBeforeHandoff(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
@@ -162,14 +165,14 @@ func TestContextEndsBeforeHandoff(t *testing.T) {
 	})
 }
 
-// A node that never got a grant, because it was too slow, does not have the key either. So it
-// confirms the unlock in place of a node that has failed since.
+// A node that was too slow to receive a grant does not have the key either, so it can confirm the
+// unlock in place of a node that has since failed.
 func TestUnlockWithSlowNode(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{NodeTimeout: 5 * time.Second, Logger: silent})
 		mustUnlock(t, mustLock(t, l, "k"))
 		nodes.Hang(2)
-		mustLock(t, l, "other") // its grant is under way at node 2, so that the next one waits
+		mustLock(t, l, "other") // its grant is in flight to node 2, so the next one is queued
 		lease := mustLock(t, l, "k")
 		nodes.Disconnect(1)
 		time.AfterFunc(100*time.Millisecond, func() { nodes.Heal(2) })

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -11,12 +12,14 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// While no majority answers, all callers learn that and from which nodes: whoever had the key
-// before, and also behind other callers. The observer is told of a call for a set as well.
+// While no majority responds, every caller's error says so and names the nodes, regardless of who held
+// the key before, and even for callers queued behind others. The observer is also notified of a call
+// for a set.
 func TestReasonInAnOutage(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		var set atomic.Bool
@@ -53,8 +56,8 @@ func TestReasonInAnOutage(t *testing.T) {
 	})
 }
 
-// When callers give up one after the other on a key that another process holds, the next ones do
-// not ask the nodes before there is news.
+// When callers give up one after another on a key that another process holds, the next ones do not
+// contact the nodes until something has changed.
 func TestGivingUpAsksNobody(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		var rounds atomic.Int64
@@ -75,7 +78,8 @@ func TestGivingUpAsksNobody(t *testing.T) {
 	})
 }
 
-// burst lets count callers lock a key each at once. It returns what waits until all have unlocked.
+// burst starts count concurrent callers that each lock their own key. It returns a function that
+// waits until all of them have unlocked.
 func burst(t *testing.T, l *redlock.Locker, count int) (wait func()) {
 	var all sync.WaitGroup
 	for i := range count {
@@ -85,8 +89,8 @@ func burst(t *testing.T, l *redlock.Locker, count int) (wait func()) {
 	return all.Wait
 }
 
-// Callers wait for a permit within the process, and not at the nodes: nearly each needs one round,
-// however many they are. Without the limiter, most rounds would end before the nodes have answered.
+// Callers wait for a permit inside the process rather than at the nodes, so nearly all of them need
+// only one round, however many there are. Without the limiter, most rounds would time out.
 func TestBurstNeedsFewRounds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const callers = 1000
@@ -104,7 +108,7 @@ func TestBurstNeedsFewRounds(t *testing.T) {
 	})
 }
 
-// When the way to the nodes becomes longer, a process asks them for as much at a time as before.
+// When the latency to the nodes increases, a process keeps as many requests in flight as before.
 func TestLongerWay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, links := startNodes(t, 3).process(t, redlock.Config{TTL: 30 * time.Second}, 0)
@@ -150,7 +154,7 @@ func TestReservedKeyInABurst(t *testing.T) {
 	})
 }
 
-// TryLock waits for a permit for NodeTimeout at most.
+// TryLock waits at most NodeTimeout for a permit.
 func TestTryLockInABurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, _ := startNodes(t, 3).process(t, redlock.Config{TTL: 30 * time.Second}, 100*time.Millisecond)
@@ -158,14 +162,14 @@ func TestTryLockInABurst(t *testing.T) {
 		defer burst(t, l, 2000)()
 		began := time.Now()
 		_, err := l.TryLock(t.Context(), "k")
-		if took := time.Since(began); took > redlock.DefaultNodeTimeout || !errors.Is(err, redlock.ErrNoQuorum) {
-			t.Errorf("got %v after %v, want ErrNoQuorum after %v", err, took, redlock.DefaultNodeTimeout)
+		if took := time.Since(began); took > redlock.DefaultNodeTimeout || !errors.Is(err, redlock.ErrExpired) {
+			t.Errorf("got %v after %v, want ErrExpired after %v", err, took, redlock.DefaultNodeTimeout)
 		}
 	})
 }
 
-// Of processes that try at the same moment, one gets the lock, and the others are told that it is
-// held: also when a node is down.
+// When several processes try at the same moment, one gets the lock and the others are told that it is
+// held, even if a node is down.
 func TestTryLockAtTheSameMoment(t *testing.T) {
 	if testing.Short() {
 		t.Skip("simulates much work")
@@ -199,5 +203,87 @@ func TestTryLockAtTheSameMoment(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// A burst of TryLock calls on a healthy node must not look like an outage to code that fails open.
+func TestOverloadIsNotNoQuorum(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l, _ := newRemoteSite(t, 1).process(redlock.Config{}, 200*time.Millisecond)
+		mustUnlock(t, mustLock(t, l, "connect"))
+		time.Sleep(5 * time.Second)
+		errs := make([]error, 4000)
+		var all sync.WaitGroup
+		for i := range errs {
+			all.Go(func() { _, errs[i] = l.TryLock(t.Context(), fmt.Sprint(i)) })
+		}
+		all.Wait()
+		if errs = slices.DeleteFunc(errs, func(err error) bool { return err == nil }); len(errs) == 0 {
+			t.Fatal("the burst did not overload the locker")
+		}
+		for _, err := range errs {
+			if errors.Is(err, redlock.ErrNoQuorum) || !errors.Is(err, redlock.ErrExpired) {
+				t.Fatalf("got %v, want ErrExpired", err)
+			}
+		}
+	})
+}
+
+// Calls that queue up in this process because the nodes hang report the outage, not an overload.
+func TestOutageIsNotOverload(t *testing.T) {
+	for _, calls := range []int{300, 4000} {
+		subtestInFakeTime(t, func(t *testing.T) {
+			l, paths := newRemoteSite(t, 1).process(redlock.Config{}, time.Millisecond)
+			mustUnlock(t, mustLock(t, l, "connect"))
+			time.Sleep(5 * time.Second)
+			paths[0].Begin(memory.Hang)
+			defer paths[0].Heal()
+			errs := make([]error, calls)
+			var all sync.WaitGroup
+			for i := range errs {
+				all.Go(func() { _, errs[i] = l.TryLock(t.Context(), fmt.Sprint(i)) })
+			}
+			all.Wait()
+			if errs = slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, redlock.ErrNoQuorum) }); len(errs) > 0 {
+				t.Errorf("%d of %d calls did not return ErrNoQuorum, for example: %v", len(errs), calls, errs[0])
+			}
+		})
+	}
+}
+
+// Whenever their deadlines fall, calls do not report ErrNoQuorum while a majority answers in time.
+func TestDeadlinesOnAHealthyMajority(t *testing.T) {
+	for _, kind := range []string{"connected", "new", "reset", "one hung"} {
+		for _, rtt := range []time.Duration{60 * time.Millisecond, 150 * time.Millisecond} {
+			subtestInFakeTime(t, func(t *testing.T) {
+				l, paths := newRemoteSite(t, 3).process(redlock.Config{}, rtt)
+				if kind != "new" {
+					mustUnlock(t, mustLock(t, l, "connect"))
+					time.Sleep(5 * time.Second)
+				}
+				switch kind {
+				case "reset":
+					for _, path := range paths {
+						path.Reset()
+					}
+				case "one hung":
+					paths[0].Begin(memory.Hang)
+					defer paths[0].Heal()
+				}
+				errs := make([]error, 500)
+				var all sync.WaitGroup
+				for i := range errs {
+					all.Go(func() {
+						ctx, cancel := context.WithTimeout(t.Context(), time.Duration(2*i+1)*time.Millisecond)
+						defer cancel()
+						_, errs[i] = l.TryLock(ctx, fmt.Sprint(i))
+					})
+				}
+				all.Wait()
+				if errs = slices.DeleteFunc(errs, func(err error) bool { return !errors.Is(err, redlock.ErrNoQuorum) }); len(errs) > 0 {
+					t.Errorf("%s, round trips of %v: %d calls failed like this: %v", kind, rtt, len(errs), errs[0])
+				}
+			})
+		}
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// logBook is a log that a test reads. Unless open is nil, writing blocks until that is closed.
+// logBook captures a log for a test to read. If open is not nil, writes block until it is closed.
 type logBook struct {
 	open chan struct{}
 
@@ -32,7 +32,8 @@ func (b *logBook) Write(line []byte) (int, error) {
 	return b.text.Write(line)
 }
 
-// String returns the log when all lines have arrived. Call it inside a bubble.
+// String returns the log once all pending lines have been written. It must be called inside a
+// synctest bubble.
 func (b *logBook) String() string {
 	synctest.Wait()
 	b.mu.Lock()
@@ -40,15 +41,14 @@ func (b *logBook) String() string {
 	return b.text.String()
 }
 
-// A logger that blocks costs no lease, no new lock, and no Close. Lines that do not fit are
-// counted.
+// A blocking logger does not affect leases, new locks or Close. Dropped lines are counted.
 func TestLoggerThatBlocks(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		log := &logBook{open: make(chan struct{})}
 		l := nodes.Locker(redlock.Config{Logger: log.logger(), NoRenew: true})
 		leader := mustLock(t, l, "leader")
 		synctest.Wait()
-		for node := range 3 { // each is logged as down, and as back
+		for node := range 3 { // each is logged as down, and then as recovered
 			nodes.Hang(node)
 			for range 2 {
 				if err := leader.Extend(t.Context()); err != nil {
@@ -77,8 +77,8 @@ func TestLoggerThatBlocks(t *testing.T) {
 	})
 }
 
-// A client with a longer MaxTTL than the nodes follows them, from its first lock on, and says so
-// once. A restart wait is as short as the nodes' MaxTTL makes it.
+// A client with a longer MaxTTL than the nodes adopts theirs from its first lock on, and logs this
+// once. The restart wait is based on the nodes' MaxTTL.
 func TestLongerMaxTTLFollows(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		_ = nodes.Locker(redlock.Config{MaxTTL: 10 * time.Second}).Close()
@@ -110,7 +110,7 @@ func TestLongerMaxTTLFollows(t *testing.T) {
 	})
 }
 
-// Calls that wait for many keys do not flood the log. The next line counts those that are left out.
+// Calls that wait for many keys do not flood the log. The next line counts those that were suppressed.
 func TestLinesAboutWaitsAreLimited(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		log := &logBook{}

@@ -9,7 +9,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// Lockers on clients that live on leave no memory behind.
+// Closed lockers leak no memory, even if their clients stay open.
 func TestMemoryStaysFlat(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		nodes.Locker(redlock.Config{}) // marks the nodes as new
@@ -23,21 +23,21 @@ func TestMemoryStaysFlat(t *testing.T) {
 			if err := l.Close(); err != nil {
 				t.Error(err)
 			}
-			if i == 0 { // has made what is made once
+			if i == 0 { // one-time allocations are done
 				before = heap()
 			}
 		}
-		time.Sleep(time.Minute) // timers of what has ended go
+		time.Sleep(time.Minute) // let the remaining timers expire
 		if grown := heap() - before; grown > 2<<20 {
 			t.Errorf("100 lockers left %d KB", grown>>10)
 		}
 	})
 }
 
-// heap returns how many bytes are in use.
+// heap returns the number of live heap bytes.
 func heap() int64 {
 	runtime.GC()
-	runtime.GC() // what the first one has moved out of pools
+	runtime.GC() // the first collection only moves pooled items to the victim cache
 	var stats runtime.MemStats
 	runtime.ReadMemStats(&stats)
 	return int64(stats.HeapAlloc)

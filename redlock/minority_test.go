@@ -9,7 +9,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// While one node of three hangs, a lease outlives an extend that another node fails (R9).
+// While one of three nodes hangs, a lease survives a renewal that fails on another node (R9).
 func TestFailedExtendBesideAHungNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -18,7 +18,7 @@ func TestFailedExtendBesideAHungNode(t *testing.T) {
 		synctest.Wait() // All nodes have the key.
 		nodes[0].SetFault(memory.Hung)
 		nodes[1].SetFault(memory.Cut)
-		time.Sleep(4 * time.Second) // The first extend has begun.
+		time.Sleep(4 * time.Second) // The first renewal has started.
 		nodes[1].SetFault(memory.Healthy)
 		time.Sleep(time.Minute)
 		mustUnlock(t, lease)

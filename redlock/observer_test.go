@@ -10,7 +10,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// A caller whose observer panics gets no lease, and none stays behind.
+// If the observer panics, the caller gets no lease, and none is leaked.
 func TestObserverPanics(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		var panics atomic.Bool

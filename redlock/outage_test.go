@@ -13,8 +13,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// While a majority waits because it may have forgotten locks, callers do not ask the other nodes.
-// They get their locks when it is over.
+// While a majority is in its restart wait, callers send nothing to the other nodes. They acquire their
+// locks when the wait is over.
 func TestNoRoundsWithoutAMajority(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		var answers, locks atomic.Int64
@@ -49,8 +49,8 @@ func TestNoRoundsWithoutAMajority(t *testing.T) {
 	})
 }
 
-// A client that only extends its leases also notices that nodes have lost their data, where scripts
-// may not say so: they grant locks again after a restart wait.
+// A client that only renews leases still detects that nodes have lost their data, even if scripts
+// cannot call INFO. The nodes grant locks again after a restart wait.
 func TestLossOfDataWithoutInfoInScripts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -106,8 +106,7 @@ func TestCheckAgreesWithTryLock(t *testing.T) {
 	})
 }
 
-// A node that was replaced by an empty one grants locks again also when nobody but Check looks at
-// it.
+// A node that was replaced by an empty one grants locks again, even if only Check contacts it.
 func TestCheckEndsTheWait(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
@@ -152,8 +151,8 @@ func TestCheckWithNodeAhead(t *testing.T) {
 	})
 }
 
-// A grant that a node carries out after its deadline gives nobody the key. The node has hung for so
-// long that the client has stopped sending the release (R4).
+// A grant that a node executes after its deadline does not lock the key. The node has hung for so long
+// that the client has stopped sending the release (R4).
 func TestGrantAfterItsDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -170,7 +169,7 @@ func TestGrantAfterItsDeadline(t *testing.T) {
 	})
 }
 
-// A node whose clock is far behind is enough when another one fails.
+// A node whose clock is far behind can complete the majority when another node fails.
 func TestNodeClockIsBehind(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -184,8 +183,8 @@ func TestNodeClockIsBehind(t *testing.T) {
 	})
 }
 
-// A node that cannot be reached gets the release as soon as it can be, for as long as it may have
-// the key (R4).
+// An unreachable node receives the release as soon as it is back, for as long as it may still have the
+// key (R4).
 func TestReleaseUntilTheKeyExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)

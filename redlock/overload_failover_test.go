@@ -20,20 +20,78 @@ import (
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
 // This file extends the model in overload_test.go to a node that restarts or fails over. Every server
 // and Sentinel is single-threaded, and pays for a TLS handshake on each new connection.
 
-// busySite is a single server, or a master with two replicas and three Sentinels.
-type busySite struct {
+var busySentinels = []string{"sentinel-a:26379", "sentinel-b:26379", "sentinel-c:26379"}
+
+// busyServers is a single server, or a master with its replicas and three Sentinels.
+type busyServers struct {
 	t       *testing.T
-	cfg     redlock.Config
+	cost    costModel
 	byAddr  map[string]*busyNode // all servers and Sentinels
-	servers []*memory.Node       // the first one is the initial master
+	servers []*memory.Node       // the first server is the initial master
 	group   *memory.Group        // nil for a single server
-	down    atomic.Pointer[downServer]
+}
+
+func startBusyServers(t *testing.T, replicas int, cost costModel) *busyServers {
+	s := &busyServers{t: t, cost: cost, byAddr: map[string]*busyNode{}}
+	for i := range 1 + replicas {
+		s.servers = append(s.servers, s.start(fmt.Sprintf("server-%d:6379", i)))
+	}
+	if replicas > 0 {
+		s.group = memory.NewGroup(s.servers[0], s.servers[1:]...)
+		for _, addr := range busySentinels {
+			s.start(addr)
+		}
+	}
+	return s
+}
+
+// start adds a server or a Sentinel.
+func (s *busyServers) start(addr string) *memory.Node {
+	n := &busyNode{Node: memory.New(addr)}
+	s.byAddr[addr] = n
+	s.t.Cleanup(func() {
+		time.Sleep(time.Until(n.add(time.Minute)))
+		n.Close()
+	})
+	n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+		if cmd == "SENTINEL" {
+			s.answerLookup(c, args[0])
+			return true
+		}
+		n.serve(cmd, args, s.cost)
+		return n.Answer(c, cmd, args...)
+	})
+	return n.Node
+}
+
+func (s *busyServers) answerLookup(c *server.Peer, subcommand string) {
+	master := s.group.Addressed()
+	if subcommand == "MASTER" {
+		c.WriteStrings([]string{"config-epoch", fmt.Sprint(slices.Index(s.servers, master))})
+	} else {
+		c.WriteStrings(strings.Split(master.Name, ":"))
+	}
+}
+
+// promote completes a failover to the first replica.
+func (s *busyServers) promote() {
+	s.group.Promote(s.servers[1])
+	s.group.Follow(s.servers[2], s.servers[1])
+	s.group.Move(s.servers[1])
+}
+
+// busySite is a node whose initial master can be taken down, and counts its clients' attempts to connect.
+type busySite struct {
+	*busyServers
+	cfg  redlock.Config
+	down atomic.Pointer[downServer]
 
 	// attempts counts the attempts to connect to the node. Behind Sentinel, each starts with a master lookup.
 	attempts atomic.Int64
@@ -45,58 +103,13 @@ type downServer struct {
 	silent bool // it drops packets instead of refusing connections
 }
 
-var busySentinels = []string{"sentinel-a:26379", "sentinel-b:26379", "sentinel-c:26379"}
-
 func newBusySite(t *testing.T, replicas int) *busySite {
-	s := &busySite{t: t, cfg: redlock.Config{MaxTTL: redlock.DefaultTTL, Replicas: replicas}, byAddr: map[string]*busyNode{}}
-	for i := range 1 + replicas {
-		s.servers = append(s.servers, s.start(fmt.Sprintf("server-%d:6379", i)))
-	}
-	if replicas > 0 {
-		s.group = memory.NewGroup(s.servers[0], s.servers[1:]...)
-		for _, addr := range busySentinels {
-			s.start(addr)
-		}
+	s := &busySite{
+		busyServers: startBusyServers(t, replicas, commandCost),
+		cfg:         redlock.Config{MaxTTL: redlock.DefaultTTL, Replicas: replicas},
 	}
 	testutil.Must(t, s.process().Init(t.Context()))
 	return s
-}
-
-// start adds a server or a Sentinel.
-func (s *busySite) start(addr string) *memory.Node {
-	n := &busyNode{Node: memory.New(addr)}
-	s.byAddr[addr] = n
-	s.t.Cleanup(func() {
-		time.Sleep(time.Until(n.add(time.Minute)))
-		n.Close()
-	})
-	n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
-		work := 10 * time.Microsecond
-		switch cmd {
-		case "SENTINEL":
-			s.answerLookup(c, args[0])
-			return true
-		case "EVAL", "EVALSHA":
-			work = 20*time.Microsecond + time.Duration(len(args[0]))*3*time.Nanosecond
-			if len(args) > 3 && args[3] == "quorumlock:nodes" {
-				work += 100 * time.Microsecond
-			}
-			fallthrough
-		case "HELLO", "PING":
-			time.Sleep(time.Until(n.add(slowerBy * work)))
-		}
-		return n.Answer(c, cmd, args...)
-	})
-	return n.Node
-}
-
-func (s *busySite) answerLookup(c *server.Peer, subcommand string) {
-	master := s.group.Addressed()
-	if subcommand == "MASTER" {
-		c.WriteStrings([]string{"config-epoch", fmt.Sprint(slices.Index(s.servers, master))})
-	} else {
-		c.WriteStrings(strings.Split(master.Name, ":"))
-	}
 }
 
 // process returns a new locker.
@@ -110,7 +123,7 @@ func (s *busySite) process() *redlock.Locker {
 				<-ctx.Done()
 				return nil, &net.OpError{Op: "dial", Net: network, Err: ctx.Err()}
 			}
-		} else if !waitFor(ctx, time.Until(n.add(slowerBy*handshake))) {
+		} else if !timing.Sleep(ctx, time.Until(n.add(slowerBy*handshake))) {
 			return nil, ctx.Err()
 		}
 		return n.Dialer(link)(ctx, network, addr)
@@ -133,13 +146,6 @@ func (s *busySite) stopMaster(d time.Duration, fault memory.Fault) {
 	time.Sleep(d)
 }
 
-// promote completes a failover to the first replica.
-func (s *busySite) promote() {
-	s.group.Promote(s.servers[1])
-	s.group.Follow(s.servers[2], s.servers[1])
-	s.group.Move(s.servers[1])
-}
-
 // A fleet recovers from a restart and from a failover. Meanwhile its connection attempts stay bounded,
 // including those for subscriptions and master lookups.
 func TestFleetRecoversFromRestartOrFailover(t *testing.T) {
@@ -154,14 +160,14 @@ func TestFleetRecoversFromRestartOrFailover(t *testing.T) {
 	// Each kind of work runs until ctx is done, and calls locked about once per period.
 	works := map[string]func(ctx context.Context, l *redlock.Locker, i int, locked func()){
 		"occasional": func(ctx context.Context, l *redlock.Locker, i int, locked func()) {
-			for waitFor(ctx, period) {
+			for timing.Sleep(ctx, period) {
 				_ = l.Do(ctx, fmt.Sprint(i), func(context.Context, *redlock.Lease) error { locked(); return nil })
 			}
 		},
 		"holders": func(ctx context.Context, l *redlock.Locker, i int, locked func()) {
 			for ctx.Err() == nil {
 				_ = l.Do(ctx, fmt.Sprint(i), func(ctx context.Context, _ *redlock.Lease) error {
-					for waitFor(ctx, period) {
+					for timing.Sleep(ctx, period) {
 						locked()
 					}
 					return nil
@@ -173,7 +179,7 @@ func TestFleetRecoversFromRestartOrFailover(t *testing.T) {
 			for ctx.Err() == nil {
 				_ = l.Do(ctx, fmt.Sprint(i/2), func(ctx context.Context, _ *redlock.Lease) error {
 					locked()
-					waitFor(ctx, period/2)
+					timing.Sleep(ctx, period/2)
 					return nil
 				})
 			}

@@ -10,8 +10,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// A client that subscribes to all channels by a pattern, as a monitoring tool does, does not make a
-// dead waiter look alive: a released key is not reserved for that waiter.
+// A client with a pattern subscription to all channels, such as a monitoring tool, does not make a dead
+// waiter look alive. A released key is not reserved for that waiter.
 func TestPatternSubscriberIsNoWaiter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)

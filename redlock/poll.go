@@ -17,6 +17,7 @@ import (
 // they have enough replies. A poll is not safe for concurrent use.
 type poll struct {
 	members *members.Members
+	began   clock.Instant
 	stop    <-chan struct{} // if not nil, closing it interrupts every wait
 
 	// replies is indexed by node. It holds the last reply for nodes in answered, the last error for
@@ -44,6 +45,7 @@ func (l *Locker) repeatPoll(m *members.Members, inDoubt quorum.Set, requests ...
 	count := len(requests) * len(m.Voters)
 	p := &poll{
 		members:     m,
+		began:       clock.Now(),
 		stop:        l.open.Done(),
 		replies:     slices.Repeat([]protocol.Reply{{Err: errTimeout}}, len(m.Nodes)),
 		requests:    requests,
@@ -144,6 +146,12 @@ func (p *poll) lostQuorum() bool { return !p.members.Rule.Won(^p.failed) }
 func (p *poll) failure() *failure {
 	f := noQuorum(p.members)
 	copy(f.replies, p.replies)
+	now := clock.Now()
+	for _, n := range p.members.Voters {
+		if isSilent := !(p.answered | p.failed).Has(n.Index); isSilent && mayStillAnswer(n, now, now.Sub(p.began)) {
+			f.replies[n.Index].Err = errSilent
+		}
+	}
 	return f
 }
 
@@ -158,12 +166,17 @@ func noQuorum(m *members.Members) *failure {
 // ahead would grant a token that the other nodes reject. The client never proposes its own
 // wall-clock time, which may be wrong.
 //
-// Only a process's first calls wait here, while its connections are being opened.
-func (l *Locker) awaitClocks(ctx context.Context) {
+// Only a process's first calls wait here, while its connections are being opened. If ctx is done
+// first, awaitClocks returns why the nodes have not answered.
+func (l *Locker) awaitClocks(ctx context.Context) *failure {
 	m := l.group.Members.Load()
 	if !m.KnowsClocks(clock.Now()) {
 		p := l.startPoll(m, node.Ping())
 		p.await(ctx, func() bool { return m.KnowsClocks(clock.Now()) || p.lostQuorum() })
+		if ctx.Err() != nil {
+			return p.failure()
+		}
 	}
 	l.knowsClocks.Store(m.KnowsClocks(clock.Now()))
+	return nil
 }

@@ -24,8 +24,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// A call for a set gives up with the reason for which it waited, when its keys are left over on
-// different minorities.
+// A call for a set reports why it was waiting when its keys are left over on different minorities.
 func TestReasonOfSet(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
@@ -46,7 +45,7 @@ func TestReasonOfSet(t *testing.T) {
 	})
 }
 
-// Callers for whom the nodes are too slow are not told that a free key is held.
+// If the nodes are too slow, callers are not told that a free key is held.
 func TestReasonWithSlowNodes(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
@@ -110,7 +109,7 @@ func TestDownFromTheStartIsLogged(t *testing.T) {
 	})
 }
 
-// The log says why a lease was lost: also if the nodes are well, and if they cannot tell.
+// The log explains why a lease was lost, both when the nodes are healthy and when they cannot tell.
 func TestWhyLeaseWasLost(t *testing.T) {
 	for want, cfg := range map[string]redlock.Config{"reached the MaxHold limit": {MaxHold: time.Second}, "lease lost (need": {Mode: redlock.Plain, TTL: time.Second}} {
 		inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
@@ -129,7 +128,7 @@ func TestWhyLeaseWasLost(t *testing.T) {
 	}
 }
 
-// Callers that give up on a busy key are told that it is held, and not that nodes are away.
+// Callers that give up on a busy key are told that it is held, and not that nodes are down.
 func TestReasonInAQueue(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
@@ -163,8 +162,8 @@ func TestReasonInAQueue(t *testing.T) {
 	})
 }
 
-// Ended is not called for a lease that no call has returned: the gauge of held leases would stay at
-// -1.
+// Ended is not called for a lease that was never returned to a caller. Otherwise the gauge of held
+// leases would stay at -1.
 func TestEndedWithoutLocked(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
@@ -221,7 +220,7 @@ func TestInvalidInput(t *testing.T) {
 	}
 }
 
-// After two seconds, the observer learns why a call waits, also behind a holder of the same
+// After two seconds, the observer learns why a call is waiting, even behind a holder in the same
 // process, and one line is logged for all callers.
 func TestWaitIsReported(t *testing.T) {
 	for name, same := range map[string]bool{"same process": true, "another process": false} {
@@ -257,8 +256,8 @@ func TestWaitIsReported(t *testing.T) {
 	}
 }
 
-// A call that waits behind another one of its process fails for the reason for which that one
-// waits.
+// A call queued behind another call in its process fails with the reason that the other call is waiting
+// for.
 func TestReasonBehindAnotherCaller(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
@@ -288,11 +287,11 @@ func TestReasonBehindAnotherCaller(t *testing.T) {
 	})
 }
 
-// An error says who holds a key, and since when. The name outlives a process that has died, and is
-// text, whatever is stored.
+// An error says who holds a key, and since when. The name outlives a dead process, and is always
+// printable, regardless of what is stored.
 func TestNames(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
-		long := redlock.Config{TTL: time.Hour, MaxTTL: time.Hour} // extended a few times only
+		long := redlock.Config{TTL: time.Hour, MaxTTL: time.Hour} // so that it is renewed only a few times
 		other := nodes.Locker(long)
 		held := func(want string) {
 			t.Helper()
@@ -346,7 +345,7 @@ func TestWhyALeaseIsLost(t *testing.T) {
 	}
 }
 
-// A TTL that is too short for the distance is the reason, and not the nodes.
+// If the TTL is too short for the latency, the error blames the TTL rather than the nodes.
 func TestTooShortTTL(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
@@ -358,8 +357,8 @@ func TestTooShortTTL(t *testing.T) {
 	})
 }
 
-// A holder has waited for silent nodes until its lease ended. So its errors name the TTL, and not
-// NodeTimeout, which would not have helped.
+// A holder waited for unresponsive nodes until its lease expired, so its errors mention the TTL rather
+// than NodeTimeout, which would not have helped.
 func TestHolderErrorsNameTheTTL(t *testing.T) {
 	for name, call := range map[string]func(*redlock.Lease, context.Context) error{
 		"Extend": (*redlock.Lease).Extend, "Unlock": (*redlock.Lease).Unlock,
@@ -373,4 +372,23 @@ func TestHolderErrorsNameTheTTL(t *testing.T) {
 			}
 		})
 	}
+}
+
+// Work that returns its context's cause does not make the error say "lease lost" twice.
+func TestLostLeaseIsReportedOnce(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{Logger: silent, MaxHold: time.Second})
+		work := func(ctx context.Context) error {
+			<-ctx.Done()
+			return context.Cause(ctx)
+		}
+		for _, err := range []error{
+			l.Do(t.Context(), "k", func(ctx context.Context, _ *redlock.Lease) error { return work(ctx) }),
+			l.Once(t.Context(), "job", 0, work),
+		} {
+			if !errors.Is(err, redlock.ErrLost) || strings.Count(err.Error(), "lease lost") != 1 {
+				t.Errorf("got %v", err)
+			}
+		}
+	})
 }

@@ -47,6 +47,23 @@ func TestBackupsCostNoLeaseOnASlowLink(t *testing.T) {
 	})
 }
 
+// Nor must it make the next TryLock on a distant node time out.
+func TestBackupsFailNoLockOnADistantNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 1)
+		l, _ := nodes.process(t, redlock.Config{}, 150*time.Millisecond)
+		for i := range 5 {
+			time.Sleep(2 * time.Second)
+			nodes[0].SetInfo(map[string]string{"sync_full": fmt.Sprint(i + 1)})
+			lease, err := l.TryLock(t.Context(), "k")
+			if err != nil {
+				t.Fatal(err)
+			}
+			mustUnlock(t, lease)
+		}
+	})
+}
+
 // A server that refuses the recheck must not cost every occasional lock three round trips.
 func TestServerThatRefusesTheRecheck(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -58,7 +75,7 @@ func TestServerThatRefusesTheRecheck(t *testing.T) {
 			}
 			return nodes[0].Answer(c, cmd, args...)
 		})
-		const roundTrip = 100 * time.Millisecond
+		const roundTrip = 50 * time.Millisecond
 		l, _ := nodes.process(t, redlock.Config{}, roundTrip/2)
 		var took time.Duration
 		for range 4 {

@@ -16,8 +16,8 @@ import (
 // This file tests what the caller of a release experiences: how long it blocks, and whether its result
 // is true (R9).
 
-// workThroughAHang lets all nodes hang for 11 s, and returns after 5 s of that, while the lease is
-// still valid. The keys expire before the nodes get the release.
+// workThroughAHang makes all nodes hang for 11 s, and returns after the first 5 s, while the lease is
+// still valid. The keys expire before the nodes receive the release.
 func workThroughAHang(t *testing.T, ctx context.Context, nodes distantNodes) {
 	synctest.Wait()
 	for _, n := range nodes {
@@ -30,7 +30,7 @@ func workThroughAHang(t *testing.T, ctx context.Context, nodes distantNodes) {
 	}
 }
 
-// A key that expires while Unlock waits for the nodes does not show that the lease was lost before.
+// A key that expires while Unlock waits for the nodes does not imply that the lease was lost earlier.
 func TestWorkThatEndsInTimeIsNotLost(t *testing.T) {
 	for _, count := range []int{1, 3, 5} {
 		t.Run(fmt.Sprint(count), func(t *testing.T) {
@@ -69,9 +69,9 @@ func TestLeaderThatResignsInTimeDoesNotCampaignAgain(t *testing.T) {
 	})
 }
 
-// Do, Once and Elect do not return the error of their last round. So they do not keep their caller
-// waiting for nodes that refuse connections, nor use up the caller's deadline. The nodes get the
-// release when they are back.
+// Do, Once and Elect do not return the error of their final release, so they neither block on nodes
+// that refuse connections nor use up the caller's deadline. The nodes receive the release when they are
+// back.
 func TestFinishedWorkDoesNotWaitForNodesThatAreDown(t *testing.T) {
 	type work = func(context.Context) error
 	do := func(ctx context.Context, l *redlock.Locker, fn work) error {
@@ -112,7 +112,7 @@ func TestFinishedWorkDoesNotWaitForNodesThatAreDown(t *testing.T) {
 	}
 }
 
-// useTickets makes and unlocks tickets that are good for a day.
+// useTickets creates and unlocks count tickets, each valid for a day.
 func useTickets(t *testing.T, l *redlock.Locker, count int) {
 	for i := range count {
 		must(l.UnlockTicket(t.Context(), must(mustLock(t, l, fmt.Sprint(i)).DetachFor(t.Context(), 24*time.Hour))))
@@ -126,7 +126,7 @@ func TestProbesOfADeadNodeStaySmall(t *testing.T) {
 		l, _ := nodes.process(t, redlock.Config{}, 0)
 		nodes[2].SetFault(memory.Cut)
 		idle := func() (bytes uint64) {
-			time.Sleep(2 * time.Minute) // No holder waits any more.
+			time.Sleep(2 * time.Minute) // No holder is waiting anymore.
 			var before, after runtime.MemStats
 			runtime.ReadMemStats(&before)
 			time.Sleep(10 * time.Second)
@@ -142,8 +142,8 @@ func TestProbesOfADeadNodeStaySmall(t *testing.T) {
 	})
 }
 
-// Work that is done waits for at most one NodeTimeout, whatever kind of lock it held, however it ended,
-// and whatever is wrong with the nodes. The release still arrives when they are back.
+// Finished work waits for at most one NodeTimeout, regardless of the kind of lock, how the work ended,
+// and what is wrong with the nodes. The release still arrives when they are back.
 func TestFinishedWorkWaitsOneTimeout(t *testing.T) {
 	type work = func(context.Context, *redlock.Lease) error
 	calls := map[string]func(context.Context, *redlock.Locker, work){
@@ -238,7 +238,7 @@ func TestKeyThatIsGoneInsideTheWindowIsLost(t *testing.T) {
 	})
 }
 
-// Unlock waits long enough to see the keys expire, and does not take that for a lost lease.
+// Unlock waits long enough to see the keys expire, and does not mistake that for a lost lease.
 func TestUnlockThroughAHangIsNotLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)

@@ -9,9 +9,9 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// A2: Redis replicates when a key expires, and not how long it has left. So a failover to a server
-// whose clock is ahead is a step of the node's clock: tickets and finished jobs end earlier by that
-// offset, and by no more. The restart wait covers a lease.
+// A2: Redis replicates a key's absolute expiry time, not its remaining TTL. A failover to a server
+// whose clock is ahead therefore acts as a clock step: tickets and finished jobs expire earlier by
+// exactly that offset. The restart wait protects leases.
 func TestLongKeysAfterAFailoverToAnotherClock(t *testing.T) {
 	const keep, ahead, slack = 3 * testutil.GroupTTL, testutil.GroupTTL * 4 / 5, 200 * time.Millisecond
 	for name, store := range map[string]func(g *testutil.Groups){
@@ -22,7 +22,8 @@ func TestLongKeysAfterAFailoverToAnotherClock(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			// lasts returns for how long the key stays taken, if the new master's clock has this offset.
+			// lasts returns how long the key stays locked if the new master's clock has the given
+			// offset.
 			lasts := func(offset time.Duration) (after time.Duration) {
 				testutil.Layout{Replicas: 2, Setting: 2}.Run(t, func(g *testutil.Groups) {
 					g.Servers[1].SetAhead(offset)

@@ -12,10 +12,11 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// ownAddress is that of the first server. redlock init has run there, so the list has it.
+// ownAddress is the first server's address. It is in the list of nodes because redlock init was run
+// against it.
 const ownAddress = "10.0.0.1:6379"
 
-// bySentinels returns a client that was given only the Sentinels.
+// bySentinels returns a client that is configured with only the Sentinels' addresses.
 func bySentinels(g *testutil.Groups) *redlock.Locker {
 	return dialing(g, func(ctx context.Context, network, addr string) (net.Conn, error) {
 		if addr == ownAddress {
@@ -25,13 +26,13 @@ func bySentinels(g *testutil.Groups) *redlock.Locker {
 	})
 }
 
-// dialing returns a client of Sentinel whose connections dial opens.
+// dialing returns a Sentinel client that opens its connections with dial.
 func dialing(g *testutil.Groups, dial memory.Dialer) *redlock.Locker {
 	cfg := redlock.Config{MaxTTL: testutil.GroupTTL, TTL: testutil.GroupTTL}
 	return testutil.Locker(g, cfg, testutil.Options("sentinel/main", dial))
 }
 
-// dropPackets makes a machine silent: its connections are dead, and new ones are not answered.
+// dropPackets makes a machine unresponsive: existing connections go dead, and new dials hang.
 func dropPackets(n *memory.Node) (end func()) {
 	n.Slow(time.Millisecond, time.Hour)
 	n.SetFault(memory.BlackHole)

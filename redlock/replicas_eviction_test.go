@@ -10,11 +10,11 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// mayEvict is what INFO says of a cache.
+// mayEvict holds the INFO fields of a server that is configured as a cache.
 var mayEvict = map[string]string{"maxmemory": "1000000", "maxmemory_policy": "volatile-lru"}
 
-// A server that may evict grants locks. When it has evicted a key, it grants none until that lease
-// is over, also to a client that has read its info just before.
+// A server with an eviction policy grants locks. After it evicts a key, it grants none until that lease
+// is over, even to a client that has just read its info.
 func TestEviction(t *testing.T) {
 	testutil.Layout{}.RunWithAnyInfo(t, func(g *testutil.Groups) {
 		g.Servers[0].SetInfo(mayEvict)
@@ -29,7 +29,7 @@ func TestEviction(t *testing.T) {
 	})
 }
 
-// The error of a server that evicts all the time says so, and ends when the evictions do.
+// The error for a server that evicts constantly says so, and clears when the evictions stop.
 func TestEvictionAllTheTime(t *testing.T) {
 	testutil.Layout{}.RunWithAnyInfo(t, func(g *testutil.Groups) {
 		g.Servers[0].SetInfo(mayEvict)
@@ -44,8 +44,9 @@ func TestEvictionAllTheTime(t *testing.T) {
 	})
 }
 
-// R6: a restart resets the counter of evictions, and the append-only file has the eviction. So the
-// durable mark must not spare a server that may evict its restart wait, and init gives it no mark.
+// R6: a restart resets the eviction counter, while the append-only file preserves the eviction. The
+// durable mark therefore must not exempt a server with an eviction policy from its restart wait, and
+// init does not mark it.
 func TestDurableServerEvictsAndRestarts(t *testing.T) {
 	testutil.Layout{}.Run(t, func(g *testutil.Groups) {
 		n := g.Servers[0]

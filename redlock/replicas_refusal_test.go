@@ -13,7 +13,7 @@ import (
 )
 
 // R6: a promoted replica that refuses writes, for lack of replicas or because it cannot save, cannot
-// store its restart wait. When it takes writes again, it must not serve Resume before it has stored
+// store its restart wait. When it accepts writes again, it must not serve Resume before it has stored
 // the wait.
 func TestResumeAfterRefusedWrites(t *testing.T) {
 	t.Run("NOREPLICAS", func(t *testing.T) { resumeAfter(t, "NOREPLICAS Not enough good replicas to write.") })

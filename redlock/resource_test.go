@@ -10,8 +10,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// While a minority of nodes is down, TryLock still tells that a key is held, and Once still runs
-// the job once, also when other nodes fail soon after.
+// While a minority of nodes is down, TryLock still reports that a key is held, and Once still runs the
+// job once, even if other nodes fail soon after.
 func TestHeldWhileNodesAreDown(t *testing.T) {
 	for count, down := range map[int][]int{3: {0}, 5: {0, 3}} {
 		inBubble(t, count, func(t *testing.T, nodes *redlocktest.Nodes) {
@@ -29,7 +29,7 @@ func TestHeldWhileNodesAreDown(t *testing.T) {
 			}
 			first, second := once(a), once(b)
 			nodes.Heal()
-			nodes.Disconnect(1) // which has the key: now it is on no majority
+			nodes.Disconnect(1) // it has the key, which is now on only a minority
 			third := once(b)
 			if first != nil || !errors.Is(second, redlock.ErrHeld) || third == nil || runs != 1 {
 				t.Errorf("%d nodes: got %v, %v, %v and %d runs want one run", count, first, second, third, runs)
@@ -38,7 +38,7 @@ func TestHeldWhileNodesAreDown(t *testing.T) {
 	}
 }
 
-// Keys with a hash tag, as in Redis Cluster, are keys like others.
+// Keys with a Redis Cluster hash tag are treated like any other key.
 func TestKeysWithHashTags(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		a, b := nodes.Locker(redlock.Config{}), nodes.Locker(redlock.Config{Logger: silent})

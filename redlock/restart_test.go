@@ -10,14 +10,14 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// A node that votes for b, loses its data, and gives the key back to its holder a, does not count
-// for both. b's round is still open when a's key expires on a node that a cannot reach.
+// A node that votes for b, loses its data, and then regrants the key to its holder a does not count for
+// both. b's round is still open when a's key expires on a node that a cannot reach.
 func TestVoteOfALostNode(t *testing.T) {
 	const ms = time.Millisecond
 	for _, c := range []struct {
 		a, b    time.Duration // their TTLs
-		timeout time.Duration // b's
-		asks    time.Duration // b, after a has locked
+		timeout time.Duration // b's timeout
+		asks    time.Duration // when b tries, after a has locked
 	}{
 		{a: 700 * ms, b: 700 * ms, timeout: 500 * ms, asks: 291 * ms},
 		{a: 700 * ms, b: 10 * time.Second, timeout: 500 * ms, asks: 310 * ms},
@@ -33,7 +33,7 @@ func TestVoteOfALostNode(t *testing.T) {
 				time.Sleep(5 * time.Second)
 				began := time.Now()
 				at := func(d time.Duration) { time.Sleep(time.Until(began.Add(d))) }
-				for _, n := range nodes[3:] { // a minority is somebody else's for a while
+				for _, n := range nodes[3:] { // another owner briefly holds a minority
 					_ = n.Set("k", "6d6cc6ac-5e37-4000-8000-00006a000000")
 					n.SetTTL("k", c.asks-ms)
 				}
@@ -48,7 +48,7 @@ func TestVoteOfALostNode(t *testing.T) {
 					second <- lease
 				}()
 				at(c.asks + 4*ms)
-				nodes[4].Restart(true) // a asks for the key there, to have nodes 0, 1 and 4
+				nodes[4].Restart(true) // a requests the key there, which would give it nodes 0, 1 and 4
 				at(c.a + 3*ms)         // on node 2, a's key has expired
 				fromB[2].SetFault(memory.Healthy)
 				if lease := <-second; lease.Err() == nil && first.Err() == nil {
@@ -60,7 +60,7 @@ func TestVoteOfALostNode(t *testing.T) {
 	}
 }
 
-// A slow round still gives a lease, if the nodes confirm their votes.
+// A slow round still yields a lease if the nodes confirm their votes.
 func TestSlowRoundIsConfirmed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, _ := startNodes(t, 3).process(t, redlock.Config{NodeTimeout: 3 * time.Second}, 300*time.Millisecond)
@@ -74,8 +74,8 @@ func TestSlowRoundIsConfirmed(t *testing.T) {
 	})
 }
 
-// A node that lacks the key gives it to its holder, also if it is reserved for a process that
-// waits.
+// A node that lacks the key regrants it to its holder, even if the key is reserved for a waiting
+// process.
 func TestHolderBeforeReservation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)

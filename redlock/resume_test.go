@@ -17,8 +17,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// ticketFor returns a ticket for the key k that is good for an hour, and that all healthy nodes
-// have.
+// ticketFor returns a ticket for the key k that is valid for an hour and is stored on all healthy
+// nodes.
 func ticketFor(t *testing.T, l *redlock.Locker) string {
 	t.Helper()
 	ticket := must(mustLock(t, l, "k").DetachFor(t.Context(), time.Hour))
@@ -26,7 +26,8 @@ func ticketFor(t *testing.T, l *redlock.Locker) string {
 	return ticket
 }
 
-// wantTicket checks that the nodes keep the key k for a ticket, and for about that long.
+// wantTicket checks that every node stores a ticket under the key k, with approximately the given
+// TTL.
 func wantTicket(t *testing.T, nodes distantNodes, left time.Duration) {
 	t.Helper()
 	synctest.Wait()
@@ -37,7 +38,7 @@ func wantTicket(t *testing.T, nodes distantNodes, left time.Duration) {
 	}
 }
 
-// holdersCalls are all that the holder of a ticket can do with it.
+// holdersCalls lists every operation that a ticket's holder can perform.
 var holdersCalls = map[string]func(t *testing.T, l *redlock.Locker, ticket string) error{
 	"Resume": func(t *testing.T, l *redlock.Locker, ticket string) error {
 		_, err := l.Resume(t.Context(), ticket)
@@ -53,8 +54,8 @@ var holdersCalls = map[string]func(t *testing.T, l *redlock.Locker, ticket strin
 	},
 }
 
-// The holder of a ticket can use it once, also with blanks around it, while the nodes grant no new
-// locks. Only a restart wait makes it wait, and only for a lease.
+// A ticket can be used once, even with surrounding whitespace, while the nodes grant no new locks. Only
+// a restart wait delays it, and only when it is resumed as a lease.
 func TestTicketWhileNodesGrantNothing(t *testing.T) {
 	for trouble, begin := range map[string]func(*memory.Node){
 		"restart wait": func(n *memory.Node) { n.Restart(false) },
@@ -96,7 +97,7 @@ func TestTicketWhileNodesGrantNothing(t *testing.T) {
 	}
 }
 
-// A Resume that gives up in a restart wait has said why it waited, and leaves the ticket as it was.
+// A Resume that gives up during a restart wait reports why it waited, and leaves the ticket unchanged.
 func TestResumeGivesUpInRestartWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -121,8 +122,8 @@ func TestResumeGivesUpInRestartWait(t *testing.T) {
 	})
 }
 
-// One node has missed a ticket, and another one is in trouble when it is to be resumed. The ticket
-// keeps its lock and its time.
+// One node has missed a ticket, and another fails during the Resume. The ticket keeps its lock and its
+// expiry.
 func TestFailedResumeKeepsTheLock(t *testing.T) {
 	for _, fault := range []memory.Fault{memory.Cut, memory.Hung, memory.DropReplies} {
 		for _, name := range []string{"Resume", "ExtendTicket"} {
@@ -179,7 +180,7 @@ func TestResumesAtTheSameMoment(t *testing.T) {
 	})
 }
 
-// A resumed lease has its own TTL. Return gives the ticket its lock and its time back.
+// A resumed lease has its own TTL. Return restores the ticket's lock and its expiry.
 func TestReturn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -199,8 +200,8 @@ func TestReturn(t *testing.T) {
 	})
 }
 
-// ExtendTicket shortens a lock only if it may, keeps the name of its holder, and changes nothing if
-// the new ticket cannot be saved.
+// ExtendTicket shortens a lock only if allowed to, keeps the holder's name, and changes nothing if the
+// new ticket cannot be saved.
 func TestExtendTicket(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -249,7 +250,7 @@ func TestUnlockTicketWithOtherSettings(t *testing.T) {
 	})
 }
 
-// A resumed lease also takes over the nodes that Resume has not reached, which have the ticket.
+// A resumed lease also takes over the nodes that Resume did not reach, which still store the ticket.
 func TestResumedLeaseTakesAllNodes(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
@@ -267,7 +268,7 @@ func TestResumedLeaseTakesAllNodes(t *testing.T) {
 	})
 }
 
-// A ticket that was renewed while a node was away is good for that node as well.
+// A ticket that was extended while a node was down is valid on that node too.
 func TestRenewedTicketWithOldNode(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
@@ -285,7 +286,7 @@ func TestRenewedTicketWithOldNode(t *testing.T) {
 	})
 }
 
-// A ticket that has expired is lost, also when the semaphore has another limit by now.
+// An expired ticket is reported as lost, even if the semaphore's limit has changed since.
 func TestResumeAfterAnotherLimit(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
@@ -303,7 +304,7 @@ func TestResumeAfterAnotherLimit(t *testing.T) {
 	})
 }
 
-// Two nodes carry out a call, and their replies are lost. The process ends at once.
+// Two nodes execute a call, but their replies are lost. The process exits immediately.
 func TestCloseGivesTheTicketBack(t *testing.T) {
 	for _, name := range []string{"Resume", "ExtendTicket"} {
 		t.Run(name, func(t *testing.T) {
@@ -333,7 +334,7 @@ func TestCloseGivesTheTicketBack(t *testing.T) {
 	}
 }
 
-// A process makes a ticket and ends, before its connection to a far node is open.
+// A process creates a ticket and exits before its connection to a distant node is open.
 func TestCloseBringsTheTicketToFarNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -348,8 +349,8 @@ func TestCloseBringsTheTicketToFarNodes(t *testing.T) {
 	})
 }
 
-// Only the node answers that has missed an extend, and has little time left. The ticket keeps its
-// own.
+// The only node that responds has missed an extension, and has little time left. The ticket keeps its
+// longer expiry.
 func TestFailedResumeKeepsTheLongerTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)

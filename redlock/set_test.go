@@ -38,7 +38,7 @@ func TestSetAfterRollingOutage(t *testing.T) {
 	})
 }
 
-// A set of keys and locks on single keys exclude each other, and the fence of a set is larger than
+// A set and locks on its individual keys exclude each other, and a set's fencing token is larger than
 // those of all earlier holders of its keys.
 func TestSetsExcludeSingleKeys(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
@@ -61,7 +61,7 @@ func TestSetsExcludeSingleKeys(t *testing.T) {
 				t.Errorf("%s: got %v want ErrHeld", key, err)
 			}
 		}
-		time.Sleep(time.Minute) // extended as a whole
+		time.Sleep(time.Minute) // the set is renewed as a whole
 		mustUnlock(t, set)
 		if next := mustLock(t, a, "c"); next.Fence() <= set.Fence() {
 			t.Errorf("got fence %d after %d", next.Fence(), set.Fence())

@@ -11,7 +11,7 @@ import (
 
 // No step of a rolling deploy leaves a key without an owner, although the processes have no room to
 // spare, and each old one leaves while its successor warms up. After the first step, full processes
-// hold other keys than those assigned to them.
+// hold keys other than those assigned to them.
 func TestSpreaderRollingDeployAtLimit(t *testing.T) {
 	for _, pace := range []struct{ overlap, pause time.Duration }{
 		{3 * time.Second, time.Second}, {3 * time.Second, warmUp}, {200 * time.Millisecond, warmUp},

@@ -10,8 +10,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// The function of a key that has left the list does not return, and so takes room in its process.
-// A new key for which that process has no room goes to another process that has.
+// The function for a key that was removed from the list does not return, and so occupies a slot in its
+// process. A new key that does not fit there goes to another process with room.
 func TestSpreaderStuckKeyHidesNoOrphan(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 2)
@@ -37,7 +37,7 @@ func TestSpreaderStuckKeyHidesNoOrphan(t *testing.T) {
 	})
 }
 
-// A key that has left the list does not make up in Unowned for a listed key that has no owner.
+// A key that was removed from the list does not offset an unowned listed key in Unowned.
 func TestSpreaderStuckKeyIsNotCounted(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 1)

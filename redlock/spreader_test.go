@@ -18,16 +18,16 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// replica is a process of a team that runs a Spreader.
+// replica is a process in a team that runs a Spreader.
 type replica struct {
 	*redlock.Spreader
 	locker *redlock.Locker
 	log    logBook
 	share  atomic.Pointer[redlock.Share] // the last event
-	leave  func()                        // ends Run, and waits for it
+	leave  func()                        // cancels Run and waits for it to return
 }
 
-// start runs a Spreader until the test ends. What cfg leaves out is the team's.
+// start runs a Spreader until the test finishes. Fields that cfg omits default to the team's.
 func (m *team) start(name string, cfg redlock.SpreadConfig) *replica {
 	return m.startWith(redlock.Config{Name: name}, cfg)
 }
@@ -56,7 +56,7 @@ func (m *team) startWith(locks redlock.Config, cfg redlock.SpreadConfig) *replic
 	return r
 }
 
-// failing returns a Serve that fails these keys, and owns the others.
+// failing returns a Serve function that fails for the given keys and serves all others.
 func (m *team) failing(name string, keys ...string) func(context.Context, string) error {
 	return func(ctx context.Context, key string) error {
 		if slices.Contains(keys, key) {
@@ -66,7 +66,7 @@ func (m *team) failing(name string, keys ...string) func(context.Context, string
 	}
 }
 
-// expect fails the test unless the processes serve these numbers of keys, such as "a:2 b:2".
+// expect fails the test unless the number of keys per process matches want, such as "a:2 b:2".
 func (m *team) expect(want string) {
 	m.t.Helper()
 	counts := m.counts()
@@ -87,7 +87,7 @@ func (m *team) counts() map[string]int {
 	return counts
 }
 
-// calls returns how often an owner has begun since the last call.
+// calls returns the number of owner starts since the last call.
 func (m *team) calls() (begun int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -95,8 +95,8 @@ func (m *team) calls() (begun int) {
 	return begun
 }
 
-// A process never has more keys than its limit. Keys beyond all limits count as without an owner,
-// and a new process takes them during its warm-up.
+// A process never exceeds its key limit. Keys beyond the combined limits count as unowned, and a new
+// process takes them during its warm-up.
 func TestSpreaderLimit(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 30)
@@ -127,8 +127,8 @@ func TestSpreaderLimit(t *testing.T) {
 	})
 }
 
-// Keys without an owner are counted also if the lists differ and all processes are full. They stop
-// counting when they get an owner, also while the list fails.
+// Unowned keys are counted even if the lists differ and all processes are full. They stop counting once
+// they get an owner, even while the list is failing.
 func TestSpreaderCountsUnowned(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 4)
@@ -181,7 +181,8 @@ func TestSpreaderCrashLoop(t *testing.T) {
 	})
 }
 
-// During its warm-up, a process takes no key that is served, and all keys of a process that leaves.
+// During its warm-up, a process takes no key that is being served, but does take all keys of a process
+// that leaves.
 func TestSpreaderWarmUp(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 10)
@@ -204,8 +205,8 @@ func TestSpreaderWarmUp(t *testing.T) {
 	})
 }
 
-// A process that leaves hands each key over without a gap, also if only a process that warms up has
-// room for its keys.
+// A leaving process hands off each key without a gap, even if the only process with room is still
+// warming up.
 func TestSpreaderDeployAtLimit(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 60)
@@ -225,7 +226,7 @@ func TestSpreaderDeployAtLimit(t *testing.T) {
 	})
 }
 
-// The keys of a process on which all calls fail move away. They come back when it works again.
+// If all calls fail on one process, its keys move to the others. They come back when it recovers.
 func TestSpreaderBrokenHost(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 12)
@@ -287,8 +288,8 @@ func TestSpreaderPoisonKey(t *testing.T) {
 	})
 }
 
-// A key whose function hangs stops counting as owned with its lease, and is served again: by
-// another process if there is one, and otherwise by the same.
+// A key whose function hangs stops counting as owned when its lease is lost, and is served again: by
+// another process if there is one, and otherwise by the same one.
 func TestSpreaderHungAfterLease(t *testing.T) {
 	for _, processes := range []int{1, 2} {
 		inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
@@ -320,7 +321,7 @@ func TestSpreaderHungAfterLease(t *testing.T) {
 	}
 }
 
-// A key is not served beside its own hung call while another process has room for it.
+// A key is not served alongside its own hung call while another process has room for it.
 func TestSpreaderHungKeyMoves(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 2)
@@ -334,8 +335,8 @@ func TestSpreaderHungKeyMoves(t *testing.T) {
 	})
 }
 
-// A function that holds up a hand-over keeps its key, and shows in the log and the events.
-func TestSpreaderHungInHandOver(t *testing.T) {
+// A function that blocks a handoff keeps its key, and shows up in the log and the events.
+func TestSpreaderHungInHandOff(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 1)
 		a := m.start("a", redlock.SpreadConfig{Serve: func(context.Context, string) error {
@@ -353,8 +354,8 @@ func TestSpreaderHungInHandOver(t *testing.T) {
 	})
 }
 
-// A call of List that hangs is repeated, whether or not it heeds its context. What it returns after
-// its timeout does not count.
+// A hung call to List is retried, whether or not it honors its context. A result that it returns after
+// its timeout is ignored.
 func TestSpreaderListHangs(t *testing.T) {
 	for _, heeds := range []bool{true, false} {
 		inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
@@ -397,7 +398,7 @@ func TestSpreaderLongestListTimeout(t *testing.T) {
 	})
 }
 
-// A list that has lost most of its keys counts only when the next read agrees.
+// A list that has lost most of its keys takes effect only when the next read confirms it.
 func TestSpreaderListShrinks(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 4)
@@ -424,7 +425,8 @@ func TestSpreaderListShrinks(t *testing.T) {
 	})
 }
 
-// Ready says why a process cannot take keys. A process without a list is observed all the same.
+// Ready explains why a process cannot take keys. The observer is called even for a process without a
+// list.
 func TestSpreaderReady(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 0)
@@ -456,8 +458,8 @@ func TestSpreaderReady(t *testing.T) {
 	})
 }
 
-// Do needs no node on the owner, and names the owner elsewhere. A hand-over waits for it, and only
-// then ends the context of Serve.
+// On the owner, Do contacts no node. Elsewhere, it names the owner. A handoff waits for Do before
+// canceling Serve's context.
 func TestSpreaderDo(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 1)
@@ -506,7 +508,7 @@ func TestSpreaderDo(t *testing.T) {
 	})
 }
 
-// Invalid settings have a clear error at once.
+// Invalid settings immediately produce a clear error.
 func TestSpreaderSettings(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{})
@@ -521,7 +523,7 @@ func TestSpreaderSettings(t *testing.T) {
 	})
 }
 
-// Answers that take 2 s cost neither leases nor the membership.
+// Replies that take 2 s cause neither lost leases nor loss of membership.
 func TestSpreaderSlowLinks(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 10)

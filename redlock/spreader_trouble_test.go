@@ -39,7 +39,7 @@ func TestSpreaderEmptyList(t *testing.T) {
 	})
 }
 
-// A process at its limit logs once that keys stay without an owner, and once that this is over.
+// A process at its limit logs once when keys remain unowned, and once when that is resolved.
 func TestSpreaderLogsUnownedAtLimit(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
 		m := newTeam(t, nodes, 3)

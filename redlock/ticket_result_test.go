@@ -11,7 +11,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file tests that the calls that make or use a ticket report the truth about it.
+// This file tests that the calls that create or use a ticket report its state accurately.
 
 // The first grant of a lease is late on one node, and is sent a second time only after the other nodes
 // have decided the Detach. Only one node of three misses the use of the ticket, so it must not work
@@ -63,8 +63,8 @@ func TestGrantThatIsRepeatedAfterTheDetachRevivesNoTicket(t *testing.T) {
 	}
 }
 
-// After idle time, a grant's deadline allows for the drift of the node's clock, and is later than the
-// time for which UnlockTicket has the node refuse that grant (R4).
+// After an idle period, a grant's deadline allows for the node's clock drift, and so is later than the
+// end of the period for which UnlockTicket makes the node refuse that grant (R4).
 func TestGrantAfterIdleTimeRevivesNoTicket(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -85,8 +85,8 @@ func TestGrantAfterIdleTimeRevivesNoTicket(t *testing.T) {
 	})
 }
 
-// If Return succeeds, the ticket has the lock. Here the key expires before the repeated release
-// reaches the node.
+// If Return succeeds, the ticket holds the lock. Here the key expires before the resent release reaches
+// the node.
 func TestReturnDoesNotSucceedWithoutTheKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 1)
@@ -106,7 +106,7 @@ func TestReturnDoesNotSucceedWithoutTheKey(t *testing.T) {
 	})
 }
 
-// The time of a ticket does not pass while Detach waits for a node.
+// A ticket does not expire while Detach waits for a node.
 func TestDetachReturnsNoExpiredTicket(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -119,7 +119,7 @@ func TestDetachReturnsNoExpiredTicket(t *testing.T) {
 		time.AfterFunc(5*time.Second, func() { links[1].SetFault(memory.Healthy) })
 		ticket, err := lease.DetachFor(t.Context(), 4*time.Second)
 		if errors.Is(err, redlock.ErrNoQuorum) {
-			return // No ticket is better than a dead one.
+			return // An error is better than an expired ticket.
 		}
 		if _, err := other.Resume(t.Context(), ticket); err != nil {
 			t.Errorf("a ticket for 4 s, just after Detach has returned it: %v", err)
@@ -127,7 +127,7 @@ func TestDetachReturnsNoExpiredTicket(t *testing.T) {
 	})
 }
 
-// A Save that panics has failed, so the old ticket has the lock again.
+// A Save that panics counts as failed, so the lock goes back to the old ticket.
 func TestSaveThatPanicsLeavesTheOldTicket(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -143,7 +143,7 @@ func TestSaveThatPanicsLeavesTheOldTicket(t *testing.T) {
 	})
 }
 
-// Calls that would hand the lock to a ticket whose time is over say that it is lost.
+// Calls that would hand the lock to an expired ticket report that it is lost.
 func TestNoSuccessForAnExpiredTicket(t *testing.T) {
 	for name, call := range map[string]func(*testing.T, *redlock.Locker, []*memory.Link, string) error{
 		"Return": func(t *testing.T, l *redlock.Locker, _ []*memory.Link, ticket string) error {

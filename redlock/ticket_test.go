@@ -17,7 +17,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// A holder that has passed its lease on within the process cannot take it from the next holder.
+// A holder that has handed off its lease within the process cannot take it back from the next holder.
 func TestDetachAfterHandoff(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		a, b := nodes.Locker(redlock.Config{}), nodes.Locker(redlock.Config{})
@@ -37,7 +37,7 @@ func TestDetachAfterHandoff(t *testing.T) {
 	})
 }
 
-// A ticket leaves nothing on nodes that are slow or down while it is handed on.
+// A ticket leaves nothing behind on nodes that are slow or down while it is transferred.
 func TestTicketLeavesNothing(t *testing.T) {
 	for _, away := range []time.Duration{0, time.Second / 2, 5 * time.Second} {
 		t.Run(fmt.Sprint(away), func(t *testing.T) {
@@ -52,7 +52,7 @@ func TestTicketLeavesNothing(t *testing.T) {
 				ticket := must(lease.Detach(t.Context()))
 				time.Sleep(time.Second)
 				mustUnlock(t, must(b.Resume(t.Context(), ticket)))
-				time.Sleep(6 * time.Second) // the keys would last for three more
+				time.Sleep(6 * time.Second) // the keys would last three more seconds
 				if got := left(nodes, "k"); got != 0 {
 					t.Errorf("the key is left on %d nodes", got)
 				}
@@ -83,8 +83,8 @@ func TestLateDetachLeavesNothing(t *testing.T) {
 	})
 }
 
-// One process goes on with the lease of another by a ticket, which works once, and only if no other
-// client had the lock.
+// A ticket lets one process continue another's lease. It works once, and only if no other client has
+// held the lock in between.
 func TestDetachAndResume(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		a, b := nodes.Locker(redlock.Config{}), nodes.Locker(redlock.Config{})
@@ -129,7 +129,7 @@ func TestDetachAndResume(t *testing.T) {
 			t.Errorf("after the TTL: got %v want ErrLost", err)
 		}
 
-		for try := range 20 { // of two at once, at most one
+		for try := range 20 { // at most one of two concurrent calls succeeds
 			_, ticket := detach(fmt.Sprint("two/", try))
 			var got atomic.Int32
 			var both sync.WaitGroup
@@ -153,8 +153,8 @@ func TestDetachAndResume(t *testing.T) {
 	})
 }
 
-// Resume accepts only what Detach can have made: other tickets would make the nodes look at keys
-// without end, or lock keys that no caller can lock.
+// Resume accepts only tickets that Detach could have created. Others could make the nodes scan keys
+// endlessly, or lock keys that no caller can lock.
 func TestTicketsAreChecked(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
@@ -196,12 +196,13 @@ func TestTicketsAreChecked(t *testing.T) {
 					t.Errorf("%.200s: got %v", changed, err)
 				}
 			}
-			*c.lease = must(l.Resume(t.Context(), ticket)) // it is still good
+			*c.lease = must(l.Resume(t.Context(), ticket)) // it is still valid
 		}
 	})
 }
 
-// A Detach that nodes carry out after its deadline leaves no ticket, which nobody would know.
+// A Detach that the nodes execute after its deadline leaves no ticket, since nobody would know about
+// it.
 func TestDetachAfterItsDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
@@ -223,7 +224,7 @@ func TestDetachAfterItsDeadline(t *testing.T) {
 	})
 }
 
-// After a pause of the machine, Detach works as before: the nodes' clocks seem to be ahead.
+// Detach still works after the machine is paused, when the nodes' clocks appear to be ahead.
 func TestDetachAfterPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)

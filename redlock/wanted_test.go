@@ -13,8 +13,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// A lease is not wanted because of a caller that waited for the lease before it, whichever of the
-// messages of a far node is late.
+// A lease is not marked as wanted by a caller that was waiting for the previous lease, whichever
+// message from a distant node is delayed.
 func TestWantedIsForThisLease(t *testing.T) {
 	for name, far := range map[string]int{"the notification": 0, "the grant": 1} {
 		t.Run(name, func(t *testing.T) {
@@ -45,15 +45,15 @@ func TestWantedIsForThisLease(t *testing.T) {
 	}
 }
 
-// A notification counts if it names this lease's owner, or none, as those of older versions. It
-// needs a majority of the nodes, or must come again.
+// A notification counts if it names this lease's owner, or no owner, as in older versions. It must come
+// from a majority of the nodes, or be repeated.
 func TestNotificationsOfWanted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
 		l, _ := nodes.process(t, redlock.Config{}, 0)
 		for _, c := range []struct {
 			name  string
-			nodes []int // that notify, a second apart
+			nodes []int // the nodes that notify, a second apart
 			owner func(*redlock.Lease) string
 			want  bool
 		}{
@@ -81,7 +81,7 @@ func TestNotificationsOfWanted(t *testing.T) {
 	})
 }
 
-// isWanted reports whether the channel is closed within d.
+// isWanted reports whether the lease's Wanted channel is closed within d.
 func isWanted(s *redlock.Lease, d time.Duration) bool {
 	select {
 	case <-s.Wanted():
@@ -91,8 +91,8 @@ func isWanted(s *redlock.Lease, d time.Duration) bool {
 	}
 }
 
-// A holder hears of another process within two round trips after that has called Lock, also when
-// one node answers.
+// A holder is notified within two round trips of another process calling Lock, even if only one node
+// responds.
 func TestWanted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const trip = 20 * time.Millisecond
@@ -126,7 +126,8 @@ func TestWanted(t *testing.T) {
 	})
 }
 
-// A holder hears of callers that wait in its own process, and of those that waited before it asked.
+// A holder is notified of callers waiting in its own process, including those that were waiting before
+// it called Wanted.
 func TestWantedBefore(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		holder := nodes.Locker(redlock.Config{Logger: silent})
@@ -150,7 +151,7 @@ func TestWantedBefore(t *testing.T) {
 	})
 }
 
-// The holder of any slot of a semaphore hears of a caller that waits in its own process.
+// The holder of any semaphore slot is notified of a caller waiting in its own process.
 func TestWantedSlot(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		s := nodes.Locker(redlock.Config{Logger: silent}).Semaphore("s", 2)
@@ -170,7 +171,7 @@ func TestWantedSlot(t *testing.T) {
 	})
 }
 
-// A holder also hears of a process that waits behind one which is frozen, or of another version.
+// A holder is also notified of a process waiting behind one that is frozen or runs another version.
 func TestWantedBehindAnother(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		lease, other := mustLock(t, nodes.Locker(redlock.Config{Logger: silent}), "k"), nodes.Locker(redlock.Config{Logger: silent})
@@ -188,7 +189,7 @@ func TestWantedBehindAnother(t *testing.T) {
 	})
 }
 
-// A holder of a semaphore is told only when no slot is free.
+// A semaphore's holder is notified only when no slot is free.
 func TestWantedOfSemaphore(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		s := nodes.Locker(redlock.Config{Logger: silent}).Semaphore("s", 2)
@@ -202,8 +203,8 @@ func TestWantedOfSemaphore(t *testing.T) {
 	})
 }
 
-// The grant of a round that is over may reach one node late. So that node's word alone does not
-// count.
+// A grant from a finished round may reach one node late, so a notification from that node alone does
+// not count.
 func TestOneNodeMakesNoLeaseWanted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)

@@ -6,16 +6,16 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// credentialFields names the options of go-redis that decide how a connection authenticates.
-// AuthEmptyPassword exists since go-redis 9.24.
+// credentialFields lists the go-redis options that control authentication. AuthEmptyPassword was
+// added in go-redis 9.24.
 var credentialFields = []string{
 	"Username", "Password", "AuthEmptyPassword",
 	"CredentialsProvider", "CredentialsProviderContext", "StreamingCredentialsProvider",
 }
 
-// CopyCredentials makes a client with the options to authenticate as a client with the options from
-// does. It finds the fields by name, because a program may link a newer go-redis than this module
-// requires, and an option that is dropped would make the locker connect as the default user.
+// CopyCredentials copies the authentication options from one set of client options to another. It
+// looks the fields up by name, because a program may use a newer go-redis than this module requires,
+// and dropping an option would make the locker connect as the default user.
 func CopyCredentials[O redis.Options | redis.ClusterOptions](to *redis.Options, from *O) {
 	target, source := reflect.ValueOf(to).Elem(), reflect.ValueOf(from).Elem()
 	for _, name := range credentialFields {

@@ -12,16 +12,17 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// This file adapts a client of redis.NewFailoverClient. Its options show neither the Sentinels nor
-// the name of the master, so its Dialer is the only way to them.
+// This file adapts clients created by redis.NewFailoverClient. Their options expose neither the
+// Sentinel addresses nor the master name, so the master can only be reached through their Dialer.
 
-// FailoverAddr is what go-redis has as the address of a client of Sentinel.
+// FailoverAddr is the placeholder address that go-redis uses for a failover client.
 const FailoverAddr = "FailoverClient"
 
 const silentSentinel = "redlock: the Sentinel chosen by go-redis is not responding; use Dial, which queries all Sentinels and detects a failover sooner"
 
-// FailoverClient returns the options o of such a client with a Dialer that tells the errors of
-// Sentinel as a [NoMasterError], and leaves a Sentinel that has fallen silent. logger must not block.
+// FailoverClient returns a copy of a failover client's options with a wrapped Dialer. The wrapper
+// reports Sentinel errors as a [NoMasterError] and abandons a Sentinel that has stopped responding.
+// logger must not block.
 func FailoverClient(o *redis.Options, logger *slog.Logger) *redis.Options {
 	f := &failoverClient{own: o.Dialer, logger: logger, choiceTime: 2 * (o.DialTimeout + max(0, o.ReadTimeout))}
 	adapted := *o
@@ -29,16 +30,16 @@ func FailoverClient(o *redis.Options, logger *slog.Logger) *redis.Options {
 	return &adapted
 }
 
-// failoverClient wraps the Dialer of a client of Sentinel. It is safe for concurrent use.
+// failoverClient wraps the Dialer of a go-redis failover client. It is safe for concurrent use.
 type failoverClient struct {
 	own    func(ctx context.Context, network, addr string) (net.Conn, error)
 	logger *slog.Logger
-	// choiceTime is how long go-redis may take to choose another Sentinel. It waits for all of them,
-	// the silent one included, and other dials run out of time meanwhile.
+	// choiceTime is how long go-redis may take to choose another Sentinel. It waits for every Sentinel,
+	// including the unresponsive one, and other dials time out in the meantime.
 	choiceTime time.Duration
 
 	mu       sync.Mutex
-	leftAt   time.Time // guarded by mu; when a Sentinel was last left
+	leftAt   time.Time // guarded by mu; when a Sentinel was last abandoned
 	warnedAt time.Time // guarded by mu; when silentSentinel was last logged
 }
 
@@ -47,8 +48,8 @@ func (f *failoverClient) dial(ctx context.Context, network, addr string) (net.Co
 	if err == nil {
 		return opened, nil
 	}
-	// With ContextTimeoutEnabled, a read can time out just before ctx does. go-redis then leaves the
-	// silent Sentinel by itself, and has no time left to ask the others.
+	// With ContextTimeoutEnabled, a read can time out just before ctx does. go-redis then abandons the
+	// unresponsive Sentinel on its own, but has no time left to query the others.
 	deadline, hasDeadline := ctx.Deadline()
 	timedOut := hasDeadline && !time.Now().Before(deadline)
 	if why := sentinelsError(ctx, err); why != nil {
@@ -66,7 +67,8 @@ func (f *failoverClient) dial(ctx context.Context, network, addr string) (net.Co
 	if f.isDue(&f.warnedAt) {
 		f.logger.Warn(silentSentinel)
 	}
-	// Soon after a Sentinel was left, the dial may only have waited for go-redis to choose a good one.
+	// If a Sentinel was abandoned recently, this dial may simply have been waiting for go-redis to
+	// choose a healthy one.
 	if f.isDue(&f.leftAt) {
 		f.leaveSentinel(network, addr)
 	}
@@ -84,12 +86,13 @@ func (f *failoverClient) isDue(last *time.Time) bool {
 	return true
 }
 
-// leaveSentinel makes go-redis forget the Sentinel that it has chosen, so that the next dial asks all.
+// leaveSentinel makes go-redis discard its current Sentinel, so that the next dial queries all
+// Sentinels.
 //
-// go-redis forgets a Sentinel after a request to it has failed, unless the error of the request's
-// context is context.Canceled or context.DeadlineExceeded. By default it gives up a silent Sentinel
-// after eight timeouts of 5 s, long after the deadline of any dial of a locker. So leaveSentinel
-// dials with a context that has ended for another reason, which fails at once.
+// go-redis discards a Sentinel after a request to it fails, unless the request's context reports
+// context.Canceled or context.DeadlineExceeded. By default it gives up on an unresponsive Sentinel
+// after eight 5 s timeouts, long after any locker's dial deadline. leaveSentinel therefore dials with
+// a context that is already done and reports a different error. That dial fails immediately.
 func (f *failoverClient) leaveSentinel(network, addr string) {
 	ended, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -98,14 +101,15 @@ func (f *failoverClient) leaveSentinel(network, addr string) {
 	}
 }
 
-// abandoned is a context that has ended with errAbandoned.
+// abandoned is a canceled context whose Err method returns errAbandoned.
 type abandoned struct{ context.Context }
 
 var errAbandoned = errors.New("redlock is abandoning an unresponsive Sentinel")
 
 func (abandoned) Err() error { return errAbandoned }
 
-// failoverRefusals are [sentinelRefusals] in the terms of redis.FailoverOptions.
+// failoverRefusals is the equivalent of [sentinelRefusals], with advice that refers to
+// redis.FailoverOptions.
 var failoverRefusals = refusals{
 	{"NOAUTH", "Sentinel requires its own password: set SentinelPassword in the FailoverOptions"},
 	{"WRONGPASS", "Sentinel rejected the credentials: check SentinelUsername and SentinelPassword in the FailoverOptions"},
@@ -115,9 +119,9 @@ var failoverRefusals = refusals{
 	{redis.Nil.Error(), "unknown master name: compare MasterName in the FailoverOptions with SENTINEL MASTERS"},
 }
 
-// sentinelsError explains an error by which go-redis says that no Sentinel has named the master. It
-// returns nil for other errors. go-redis has no types for these errors, and does not say which
-// Sentinel has given which reply.
+// sentinelsError converts a go-redis error meaning that no Sentinel returned the master's address. It
+// returns nil for any other error. It matches on the message because go-redis has no types for these
+// errors. go-redis also does not report which reply came from which Sentinel.
 func sentinelsError(ctx context.Context, err error) (failed *NoMasterError) {
 	switch text := err.Error(); {
 	case strings.Contains(text, "all sentinels"):
@@ -128,7 +132,8 @@ func sentinelsError(ctx context.Context, err error) (failed *NoMasterError) {
 		for _, reason := range reasons {
 			why, advised := errors.AsType[*NoMasterError](failoverRefusals.explain(reason))
 			if !advised {
-				// A server that closes before the handshake does so while the client waits to read.
+				// If the server closes the connection before the handshake, the client sees a read error, not
+				// a write error.
 				network, _ := errors.AsType[*net.OpError](reason)
 				why = &NoMasterError{Err: reason, Connected: network != nil && network.Op == "write"}
 			}

@@ -14,8 +14,9 @@ import (
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
-// When the Sentinel that go-redis has chosen fails, dials that end before go-redis's timeouts come to
-// ask another Sentinel, and the log names Dial. By itself, go-redis would stay with the first one.
+// When go-redis's chosen Sentinel fails, dials with deadlines shorter than go-redis's timeouts
+// eventually switch to another Sentinel, and the log recommends Dial. On its own, go-redis would keep
+// using the first one.
 //
 // The test takes real time, because go-redis waits for Sentinels under a mutex.
 func TestSilentSentinelIsLeft(t *testing.T) {

@@ -1,5 +1,5 @@
-// Package logqueue decouples logging from an output that may block, as standard error does when
-// nothing reads its pipe or the terminal is stopped. Leases and cleanup must never wait for such an
+// Package logqueue decouples logging from an output that may block, as standard error does when its
+// pipe is not being read or the terminal is stopped. Leases and cleanup must never wait for such an
 // output.
 package logqueue
 
@@ -8,24 +8,25 @@ import (
 	"time"
 )
 
-// FlushTimeout is how long [Queue.Flush] waits for an output that blocks.
+// FlushTimeout is how long [Queue.Flush] waits for a blocked output.
 const FlushTimeout = time.Second
 
-// Queue is a bounded queue of lines, which one goroutine writes in order. The goroutine exists only
-// while there are lines, so a Queue needs no Close. A Queue is safe for concurrent use.
+// Queue is a bounded queue of lines that are written in order by a single goroutine. The goroutine
+// runs only while the queue is not empty, so a Queue does not need to be closed. A Queue is safe for
+// concurrent use.
 type Queue[Line any] struct {
 	limit      int
 	write      func(Line)
 	dropNotice func(dropped int) Line
 
 	mu      sync.Mutex    // guards the fields below; it is never held during a write
-	lines   []Line        // that the goroutine has not taken yet
-	dropped int           // lines that found the queue full since the last notice
-	drained chan struct{} // closed when the goroutine ends; nil while there is no goroutine
+	lines   []Line        // lines that the goroutine has not picked up yet
+	dropped int           // number of lines dropped since the last notice
+	drained chan struct{} // closed when the goroutine exits; nil if it is not running
 }
 
-// New returns a queue that passes its lines to write. At most limit lines wait, and further lines
-// are dropped. dropNotice makes the line that is written in their place.
+// New returns a queue that passes its lines to write. It buffers at most limit lines and drops any
+// others. dropNotice creates the line that is written in place of the dropped ones.
 func New[Line any](limit int, write func(Line), dropNotice func(dropped int) Line) *Queue[Line] {
 	return &Queue[Line]{limit: limit, write: write, dropNotice: dropNotice}
 }
@@ -46,8 +47,8 @@ func (q *Queue[Line]) Add(line Line) {
 	}
 }
 
-// Flush waits until all lines are written, but for at most [FlushTimeout]. It reports whether they
-// are written.
+// Flush blocks until all lines have been written or [FlushTimeout] elapses. It reports whether all
+// lines were written.
 func (q *Queue[Line]) Flush() bool {
 	q.mu.Lock()
 	drained := q.drained
@@ -72,7 +73,7 @@ func (q *Queue[Line]) drain() {
 	}
 }
 
-// take empties the queue. If take returns no lines, drain must return, because the next call of Add
+// take empties the queue. If take returns no lines, drain must return, because the next call to Add
 // starts another goroutine.
 func (q *Queue[Line]) take() []Line {
 	q.mu.Lock()

@@ -6,8 +6,8 @@ import (
 	"testing/synctest"
 )
 
-// Lines keep their order. While the output blocks, Add does not, and a notice counts the lines that
-// did not fit. A queue that has run empty goes on with the next line.
+// Lines stay in order. Add does not block even if the output does, and a notice counts the dropped
+// lines. A drained queue resumes with the next line.
 func TestBlockedOutput(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var got []int

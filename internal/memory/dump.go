@@ -8,14 +8,14 @@ import (
 
 // This file copies database 0 from a master to a replica.
 
-// entry is one key of a dump.
+// entry is one key in a dump.
 type entry struct {
 	key     string
 	write   []string  // the command that stores it
-	expires time.Time // by the master's clock, which is what Redis replicates; zero: never
+	expires time.Time // on the master's clock, as Redis replicates it; zero means no expiry
 }
 
-// dump returns the strings, hashes and sorted sets of the node. No script runs meanwhile.
+// dump returns the node's strings, hashes and sorted sets. Scripts are blocked while it runs.
 func (n *Node) dump() (all []entry) {
 	n.tick()
 	n.Lock()
@@ -55,11 +55,11 @@ func (n *Node) restoreLocked(all []entry) {
 	}
 }
 
-// wordsLocked carries out a command as a script does, and returns the reply as texts.
+// wordsLocked executes a command as if from a script, and returns the reply as strings.
 func (n *Node) wordsLocked(args ...string) (words []string) {
 	reply, err := n.scripts.call(args...)
 	if err != nil {
-		panic(fmt.Sprint(args, ": ", err)) // The commands of this file fit their keys.
+		panic(fmt.Sprint(args, ": ", err)) // Unreachable: this file only uses commands that match the key's type.
 	}
 	parts, isList := reply.([]any)
 	if !isList {

@@ -13,50 +13,51 @@ import (
 	"github.com/alicebob/miniredis/v2/server"
 )
 
-// Group is a master with its replicas, and an address that leads to one of these servers. Nothing
-// happens by itself: the test plays Sentinel, and may leave several masters running. A Group is safe
-// for concurrent use.
+// Group is a master, its replicas, and an address that points to one of those servers. There is no
+// automatic failover: the test acts as Sentinel, and may leave several masters running. A Group is
+// safe for concurrent use.
 //
-// A replica that is in sync has every write of its master at once. So no stream of commands is
-// needed: the replica gets a copy of database 0 when it falls behind, is promoted, or is asked.
-// Messages of PUBLISH are not replicated.
+// An in-sync replica is treated as receiving every write immediately, so no replication stream is
+// needed. Instead, the replica gets a copy of database 0 when it falls behind, is promoted, or is
+// queried. PUBLISH messages are not replicated.
 type Group struct {
-	Servers []*Node // the first one is the master at the beginning
+	Servers []*Node // the first server is the initial master
 
-	// changing is held while replication changes, and while data is copied. It is locked before the
-	// lock of a server, which is locked before mu.
+	// changing is held while the replication topology changes and while data is copied. The lock order
+	// is changing, then a server's lock, then mu.
 	changing sync.Mutex
 
 	mu        sync.Mutex
 	addressed *Node           // guarded by mu
-	states    map[*Node]*role // guarded by mu, and so are the roles
-	histories int             // guarded by mu; how many replication ids were made
+	states    map[*Node]*role // guarded by mu, as are the roles themselves
+	histories int             // guarded by mu; number of replication IDs generated
 	lag       time.Duration   // guarded by mu; how long replicas take to confirm a write
 	syncTime  time.Duration   // guarded by mu; how long a full sync takes
 	minGood   int             // guarded by mu; min-replicas-to-write
-	changed   chan struct{}   // guarded by mu; closed when a link changes, which wakes WAIT
+	changed   chan struct{}   // guarded by mu; closed when a link changes, to wake WAIT
 }
 
-// role is what one server knows of replication.
+// role is one server's replication state.
 type role struct {
-	master                  *Node // nil: it is a master
+	master                  *Node // nil if the server is a master
 	link                    replicaLink
-	stalledAt               time.Time // when it was last heard, if it is stalled
-	syncEnds                time.Time // of its full sync; zero: the sync makes no progress
-	offset                  int       // how many writes it has; a replica that is in sync has its master's
+	stalledAt               time.Time // when the replica stalled, if it is stalled
+	syncEnds                time.Time // when its full sync completes; zero if the sync is stuck
+	offset                  int       // number of writes applied; an in-sync replica uses its master's offset
 	id, formerID            string    // master_replid and master_replid2
 	formerOffset            int       // its offset when it was promoted
 	fullSyncs, partialSyncs int
 }
 
-// continues reports whether a master's history contains all that a replica has, so that a partial
-// resync is enough. It does not if the old master has written to the replica after the promotion.
+// continues reports whether the master's history includes all of the replica's writes, so that a
+// partial resync is enough. That is not the case if the replica received writes from the old master
+// after the promotion.
 func (r *role) continues(replica *role) bool {
 	return replica.id == r.id || (replica.id == r.formerID && replica.offset <= r.formerOffset)
 }
 
-// lag returns for how many whole seconds a master has not heard its replica, as INFO shows it. Redis
-// shows 0 for a replica that is not online, however long that replica has been silent.
+// lag returns the whole seconds since the master last heard from the replica, as INFO reports it.
+// Redis reports 0 for a replica that is not online, however long it has been silent.
 func (r *role) lag() int {
 	if r.link != stalled {
 		return 0
@@ -70,16 +71,17 @@ type replicaLink int
 const (
 	disconnected replicaLink = iota
 	inSync
-	stalled // the master shows the replica as connected, but nothing arrives
-	syncing // the replica waits for a full sync: it still has its old data, and confirms nothing
+	stalled // the master lists the replica as connected, but no data arrives
+	syncing // awaiting a full sync; the replica keeps its old data and confirms no writes
 )
 
-// maxLag is min-replicas-max-lag in seconds, as Redis has it by default.
+// maxLag is Redis's default min-replicas-max-lag, in seconds.
 const maxLag = 10
 
 var noID = strings.Repeat("0", 40)
 
-// NewGroup makes servers the replicas of master, which may be in use. The address leads to master.
+// NewGroup makes the given servers replicas of master, which may already be in use. The group's
+// address initially points to master.
 func NewGroup(master *Node, replicas ...*Node) *Group {
 	g := &Group{
 		Servers: append([]*Node{master}, replicas...), addressed: master,
@@ -102,36 +104,37 @@ func (g *Group) newIDLocked() string {
 	return sha(fmt.Sprint(g.Servers[0].Name, " history ", g.histories))
 }
 
-// Addressed returns the server that the group's address leads to.
+// Addressed returns the server that the group's address points to.
 func (g *Group) Addressed() *Node {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.addressed
 }
 
-// Masters returns the servers that are no replicas.
+// Masters returns the servers that are not replicas.
 func (g *Group) Masters() []*Node {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(g.Servers), func(n *Node) bool { return g.states[n].master != nil })
 }
 
-// Move makes the group's address lead to n. Open connections stay where they are.
+// Move points the group's address at n. Existing connections are not affected.
 func (g *Group) Move(n *Node) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.addressed = n
 }
 
-// Dialer is [Node.Dialer] for the server that the address leads to when a connection is opened.
+// Dialer is like [Node.Dialer], but connects to whichever server the group's address points to at
+// dial time.
 func (g *Group) Dialer(client ...*Link) Dialer {
 	return func(ctx context.Context, network, addr string) (net.Conn, error) {
 		return g.Addressed().Dialer(client...)(ctx, network, addr)
 	}
 }
 
-// Failover is a complete failover: n is promoted, all other servers follow it, and the address leads
-// to it. Clients of the old master keep their connections.
+// Failover performs a complete failover: it promotes n, makes all other servers replicate from n, and
+// points the address at n. Clients of the old master keep their connections.
 func (g *Group) Failover(n *Node) {
 	g.Promote(n)
 	for _, other := range g.Servers {
@@ -142,8 +145,8 @@ func (g *Group) Failover(n *Node) {
 	g.Move(n)
 }
 
-// Promote makes a replica a master, as REPLICAOF NO ONE does. Its old master goes on serving, and
-// has lost a replica.
+// Promote turns a replica into a master, like REPLICAOF NO ONE. The old master keeps serving clients,
+// with one replica fewer.
 func (g *Group) Promote(n *Node) {
 	g.change(n, func(r *role) {
 		if r.master != nil {
@@ -153,9 +156,9 @@ func (g *Group) Promote(n *Node) {
 	})
 }
 
-// Follow makes n a replica of master. It is in sync at once, unless it needs a full sync, which takes
-// the time of [Group.SlowSyncs]. A stalled replica of that master goes on with its old connection. If
-// n was a master, it loses its own replicas.
+// Follow makes n a replica of master. n is in sync immediately unless it needs a full sync, which
+// takes the time set by [Group.SlowSyncs]. If n is a stalled replica of master, it resumes on its
+// existing connection. If n was a master, its own replicas are disconnected.
 func (g *Group) Follow(n, master *Node) {
 	g.disconnectReplicas(n)
 	g.change(n, func(r *role) {
@@ -178,7 +181,8 @@ func (g *Group) Follow(n, master *Node) {
 	})
 }
 
-// beginSyncLocked begins a full sync of n. The sync ends by itself, unless the link changes before.
+// beginSyncLocked starts a full sync of n. The sync completes automatically, unless the link changes
+// first.
 func (g *Group) beginSyncLocked(n *Node) {
 	end := func(r *role) {
 		if r.link == syncing && !r.syncEnds.IsZero() && !time.Now().Before(r.syncEnds) {
@@ -194,8 +198,8 @@ func (g *Group) beginSyncLocked(n *Node) {
 	time.AfterFunc(g.syncTime, func() { g.change(n, end) })
 }
 
-// Stall makes a replica lag: it stays connected, but gets and confirms no more writes. A full sync
-// does not end.
+// Stall makes a replica lag: it stays connected, but no longer receives or confirms writes. A full
+// sync in progress hangs.
 func (g *Group) Stall(n *Node) {
 	g.change(n, func(r *role) {
 		r.syncEnds = time.Time{}
@@ -205,30 +209,30 @@ func (g *Group) Stall(n *Node) {
 	})
 }
 
-// SlowSyncs sets how long the full syncs take that begin from now on; at first they take no time.
-// With Redis's defaults, one takes at least 5 s (repl-diskless-sync-delay).
+// SlowSyncs sets the duration of future full syncs, which is initially zero. With Redis's defaults, a
+// full sync takes at least 5 s (repl-diskless-sync-delay).
 func (g *Group) SlowSyncs(d time.Duration) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.syncTime = d
 }
 
-// SetMinReplicas sets min-replicas-to-write on all servers. A master refuses writes with NOREPLICAS
-// while fewer replicas are online and have lagged for at most 10 s.
+// SetMinReplicas sets min-replicas-to-write on all servers. A master rejects writes with NOREPLICAS
+// while fewer than count replicas are online with a lag of at most 10 s.
 func (g *Group) SetMinReplicas(count int) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.minGood = count
 }
 
-// SlowReplicas sets how long it takes until replicas that are in sync confirm a write.
+// SlowReplicas sets how long in-sync replicas take to confirm a write.
 func (g *Group) SlowReplicas(lag time.Duration) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.lag = lag
 }
 
-// Disconnect closes the connection of a replica to its master.
+// Disconnect closes a replica's connection to its master.
 func (g *Group) Disconnect(n *Node) {
 	g.change(n, func(r *role) { r.link = disconnected })
 }
@@ -241,14 +245,16 @@ func (g *Group) disconnectReplicas(master *Node) {
 	}
 }
 
-// restarted ends the connections of a server that restarts, and resets its counters. It keeps its role.
+// restarted closes the replication links of a restarting server and resets its counters. The server
+// keeps its role.
 func (g *Group) restarted(n *Node) {
 	g.disconnectReplicas(n)
 	g.change(n, func(r *role) { *r = role{master: r.master, id: g.newIDLocked(), formerID: noID} })
 }
 
-// change changes the role of n. If n was in sync, it gets its master's data: after the change, so that
-// it has all that it has confirmed. n runs no script meanwhile.
+// change applies a change to n's role. If n was in sync, it receives a copy of its master's data. The
+// copy is made after the change, so that it includes every write that n confirmed. Scripts on n are
+// blocked in the meantime.
 func (g *Group) change(n *Node, change func(*role)) {
 	g.changing.Lock()
 	defer g.changing.Unlock()
@@ -276,8 +282,8 @@ func (g *Group) masterOf(n *Node) (*Node, replicaLink) {
 	return g.states[n].master, g.states[n].link
 }
 
-// answer counts the writes of a master, and refuses those of a replica, or of a master with too few
-// replicas. It reports whether it has replied.
+// answer counts a master's writes, and rejects writes on a replica or on a master with too few
+// replicas. It reports whether it replied to the command.
 func (g *Group) answer(n *Node, c *server.Peer, cmd string) bool {
 	master, link := g.masterOf(n)
 	switch {
@@ -293,12 +299,12 @@ func (g *Group) answer(n *Node, c *server.Peer, cmd string) bool {
 		}
 		g.states[n].offset++
 	case link == inSync && c != n.scripts.nested:
-		g.change(n, func(*role) {}) // The client may read.
+		g.change(n, func(*role) {}) // Sync the data in case the command is a read.
 	}
 	return false
 }
 
-// answerWait answers WAIT: it waits until enough replicas have all writes so far.
+// answerWait implements WAIT. It blocks until enough replicas have received all previous writes.
 func (n *Node) answerWait(c *server.Peer, args []string) bool {
 	g := n.group.Load()
 	if g == nil || len(args) != 2 {
@@ -342,7 +348,7 @@ func (n *Node) answerWait(c *server.Peer, args []string) bool {
 	}
 }
 
-// countReplicasLocked returns for how many online replicas of master a condition holds.
+// countReplicasLocked returns the number of master's online replicas that satisfy holds.
 func (g *Group) countReplicasLocked(master *Node, holds func(*role) bool) (count int) {
 	for _, n := range g.replicasLocked(master) {
 		if r := g.states[n]; r.link != syncing && holds(r) {
@@ -352,7 +358,7 @@ func (g *Group) countReplicasLocked(master *Node, holds func(*role) bool) (count
 	return count
 }
 
-// goodReplicasLocked returns how many replicas of master count for min-replicas-to-write.
+// goodReplicasLocked returns how many replicas of master count toward min-replicas-to-write.
 func (g *Group) goodReplicasLocked(master *Node) int {
 	return g.countReplicasLocked(master, func(r *role) bool { return r.lag() <= maxLag })
 }
@@ -367,7 +373,7 @@ func (g *Group) replicasLocked(master *Node) (connected []*Node) {
 	return connected
 }
 
-// offsetLocked returns how many writes a server has.
+// offsetLocked returns a server's replication offset, measured in writes.
 func (g *Group) offsetLocked(r *role) int {
 	if r.link == inSync {
 		return g.states[r.master].offset
@@ -375,7 +381,7 @@ func (g *Group) offsetLocked(r *role) int {
 	return r.offset
 }
 
-// info returns the fields of INFO that are about replication.
+// info returns the replication fields of INFO.
 func (g *Group) info(n *Node) [][2]string {
 	g.mu.Lock()
 	defer g.mu.Unlock()

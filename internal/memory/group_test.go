@@ -11,8 +11,8 @@ import (
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
-// A replica that lags confirms nothing, and is promoted with the data from before. The old master
-// goes on until it follows the new one, and then refuses writes.
+// A lagging replica confirms nothing, and is promoted with stale data. The old master keeps accepting
+// writes until it becomes a replica of the new one.
 func TestGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, master, replica := t.Context(), memory.New("a:6379"), memory.New("b:6379")
@@ -65,7 +65,7 @@ func TestGroup(t *testing.T) {
 	})
 }
 
-// servers is a group of three, with a client for each server.
+// servers is a master and two replicas, with a client for each.
 type servers struct {
 	*testing.T
 	*memory.Group
@@ -85,7 +85,7 @@ func withServers(t *testing.T, test func(servers)) {
 	})
 }
 
-// wantInfo fails unless the INFO of the server with index i has these lines.
+// wantInfo fails the test unless server i's INFO output contains the given lines.
 func (s servers) wantInfo(i int, lines ...string) {
 	s.Helper()
 	info := s.clients[i].Info(s.Context()).Val()
@@ -96,8 +96,8 @@ func (s servers) wantInfo(i int, lines ...string) {
 	}
 }
 
-// A replica that has a write which its new master lacks needs a full sync. Meanwhile it is connected,
-// confirms nothing, and has its old data. A replica without such a write is in sync at once.
+// A replica with a write that its new master lacks needs a full sync. Meanwhile it is connected,
+// confirms nothing, and keeps its old data. A replica without such a write is in sync immediately.
 func TestFullSync(t *testing.T) {
 	withServers(t, func(s servers) {
 		ctx, old, next := s.Context(), s.clients[0], s.clients[1]

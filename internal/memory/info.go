@@ -11,24 +11,24 @@ import (
 	"github.com/alicebob/miniredis/v2/server"
 )
 
-// Callers says who may call INFO.
+// Callers specifies who may call INFO.
 type Callers int
 
 const (
 	Everybody  Callers = iota
-	NotScripts         // clients may, and their scripts may not, as on Redis Software and Redis Cloud
+	NotScripts         // clients but not scripts, as on Redis Software and Redis Cloud
 	Nobody
 )
 
-// SetInfo replaces fields of INFO, by name; nil brings back what is usual. A field with an empty
-// value is left out.
+// SetInfo overrides INFO fields by name. A field with an empty value is omitted. Passing nil restores
+// the defaults.
 func (n *Node) SetInfo(fields map[string]string) {
 	n.state.Lock()
 	defer n.state.Unlock()
 	n.info = maps.Clone(fields)
 }
 
-// AllowInfo sets who may call INFO.
+// AllowInfo sets which callers may run INFO.
 func (n *Node) AllowInfo(to Callers) {
 	n.state.Lock()
 	defer n.state.Unlock()
@@ -51,7 +51,7 @@ func (n *Node) answerInfo(c *server.Peer) {
 	if n.unsaved {
 		saves = "0"
 	}
-	// What the library's scripts look for comes first, because Lua searches from the beginning.
+	// The fields that the library's scripts read come first, because Lua searches from the start.
 	fields := [][2]string{
 		{"role", "master"}, {"maxmemory", "0"}, {"maxmemory_policy", "noeviction"}, {"evicted_keys", strconv.Itoa(n.evicted)}, {"redis_version", "7.0.15"},
 		{"connected_slaves", "0"}, {"run_id", id}, {"master_replid", id}, {"master_replid2", strings.Repeat("0", 40)}, {"aof_enabled", saves},

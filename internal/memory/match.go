@@ -6,12 +6,12 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
-// maxMatches is how many results of string.match a node remembers.
+// maxMatches is the maximum number of string.match results that a node caches.
 const maxMatches = 1024
 
-// speedUpMatch makes string.match remember its results, and begin where the pattern's first
-// characters stand. That of gopher-lua compiles its pattern for each call, and allocates at each
-// position of the text, which takes a third of the processor time of a simulation.
+// speedUpMatch replaces string.match with a version that caches its results and starts searching at
+// the pattern's literal prefix. gopher-lua's version compiles the pattern on every call and allocates
+// at every position in the text, which accounts for a third of a simulation's CPU time.
 func speedUpMatch(state *lua.LState) {
 	library := state.GetGlobal("string").(*lua.LTable)
 	match := library.RawGetString("match").(*lua.LFunction).GFunction
@@ -50,11 +50,11 @@ func speedUpMatch(state *lua.LState) {
 	}))
 }
 
-// restOfLine is the pattern with which scripts read each field of INFO. Its results cannot be
-// remembered, because the text changes every second.
+// restOfLine is the pattern that scripts use to read each INFO field. Its results cannot be cached,
+// because the text changes every second.
 const restOfLine = "^[^\r\n]+"
 
-// matchRestOfLine is string.match(text, restOfLine, from). The first position is 1.
+// matchRestOfLine is equivalent to string.match(text, restOfLine, from). from is 1-based.
 func matchRestOfLine(text string, from int) lua.LValue {
 	rest := text[min(from-1, len(text)):]
 	if end := strings.IndexAny(rest, "\r\n"); end >= 0 {
@@ -66,11 +66,11 @@ func matchRestOfLine(text string, from int) lua.LValue {
 	return lua.LString(rest)
 }
 
-// literalPrefix returns characters with which every match of a Lua pattern begins.
+// literalPrefix returns a literal string that every match of the Lua pattern must start with.
 func literalPrefix(pattern string) string {
 	end := strings.IndexAny(pattern, "^$()%.[]*+-?")
 	if end < 0 {
 		return pattern
 	}
-	return pattern[:max(0, end-1)] // the last one may be optional
+	return pattern[:max(0, end-1)] // the last character may be optional
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
-// A command that is wrong gets an error, and scripts have what those of Redis have.
+// An invalid command returns an error, and scripts have the same environment as in Redis.
 func TestScripts(t *testing.T) {
 	n := memory.New("10.0.0.1:6379")
 	defer n.Close()
@@ -30,7 +30,7 @@ func TestScripts(t *testing.T) {
 	}
 }
 
-// Keys expire by the node's own clock, which may run at another rate and step.
+// Keys expire according to the node's own clock, which may run at a different rate or be stepped.
 func TestClock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := memory.New("10.0.0.1:6379")
@@ -59,7 +59,8 @@ func TestClock(t *testing.T) {
 	})
 }
 
-// A node comes back with its last snapshot, whose TTLs have run, and shows that it has restarted.
+// A node restarts from its last snapshot, with TTLs reduced by the elapsed time, and the restart is
+// detectable.
 func TestSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := memory.New("10.0.0.1:6379")
@@ -84,7 +85,8 @@ func TestSnapshot(t *testing.T) {
 	})
 }
 
-// A node whose append-only file was off comes back with the data from before, whose TTLs have run.
+// A node whose append-only file was disabled restarts with its earlier data, with TTLs reduced by the
+// elapsed time.
 func TestStopSaving(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := memory.New("10.0.0.1:6379")
@@ -125,7 +127,7 @@ func TestStopSaving(t *testing.T) {
 	})
 }
 
-// A node with a full memory adds data only for scripts that have deleted something.
+// A node that is out of memory accepts new data only from scripts that have already deleted something.
 func TestFull(t *testing.T) {
 	n := memory.New("10.0.0.1:6379")
 	defer n.Close()
@@ -149,7 +151,7 @@ func TestFull(t *testing.T) {
 	}
 }
 
-// string.match finds what it does in Redis, also when it is asked again.
+// string.match behaves as in Redis, including on repeated calls.
 func TestMatch(t *testing.T) {
 	n := memory.New("10.0.0.1:6379")
 	defer n.Close()
@@ -173,8 +175,8 @@ func TestMatch(t *testing.T) {
 	}
 }
 
-// The shortcut for the rest of a line finds what an equal pattern without a shortcut finds, from
-// every position.
+// The fast path for matching the rest of a line agrees with an equivalent general pattern at every
+// position.
 func TestMatchRestOfLine(t *testing.T) {
 	n := memory.New("10.0.0.1:6379")
 	defer n.Close()

@@ -8,11 +8,11 @@ import (
 	"sync"
 )
 
-// Dialer opens connections, as that of redis.Options does.
+// Dialer is the type of redis.Options.Dialer.
 type Dialer = func(ctx context.Context, network, addr string) (net.Conn, error)
 
-// Through returns a Dialer whose connections are those of dialServer, under the conditions of the
-// link.
+// Through returns a Dialer that connects with dialServer and applies the link's faults and delays to
+// the connection.
 func (l *Link) Through(dialServer Dialer) Dialer {
 	return func(ctx context.Context, network, addr string) (net.Conn, error) {
 		server, err := dialServer(ctx, network, addr)
@@ -28,9 +28,9 @@ func (l *Link) Through(dialServer Dialer) Dialer {
 	}
 }
 
-// Relay lets the clients of a listener reach the server at addr, to which dial connects, under the
-// conditions of the link. When the listener is closed and all connections have ended, it returns
-// the listener's error.
+// Relay proxies connections from listener to the server at addr, connecting with dial and applying
+// the link's faults and delays. It returns the listener's error after the listener and all
+// connections have been closed.
 func (l *Link) Relay(listener net.Listener, dial Dialer, addr string) error {
 	var all sync.WaitGroup
 	defer all.Wait()
@@ -50,8 +50,8 @@ func (l *Link) Relay(listener net.Listener, dial Dialer, addr string) error {
 	}
 }
 
-// join passes on what each of two connections receives to the other, until one of them is closed.
-// Then both are.
+// join copies data between two connections in both directions. When either one is closed, it closes
+// the other.
 func join(one, other net.Conn) {
 	var all sync.WaitGroup
 	for _, way := range [][2]net.Conn{{one, other}, {other, one}} {

@@ -10,14 +10,14 @@ import (
 	"github.com/alicebob/miniredis/v2/server"
 )
 
-// These databases stand for files. Their keys expire as those of any database do.
+// These databases simulate files on disk. Their keys expire as usual.
 const (
-	fileDB     = 15 // an append-only file which is no longer written
+	fileDB     = 15 // an append-only file that is no longer being written
 	snapshotDB = 14
 )
 
-// StopSaving turns the append-only file off, as CONFIG SET appendonly no does. The next Restart
-// turns it on again, and brings back what database 0 has now, except for keys that have expired.
+// StopSaving disables the append-only file, like CONFIG SET appendonly no. The next Restart enables
+// it again and restores the current contents of database 0, except for keys that have expired.
 func (n *Node) StopSaving() {
 	if n.setUnsaved(true) {
 		return
@@ -25,36 +25,36 @@ func (n *Node) StopSaving() {
 	n.copyTo(fileDB)
 }
 
-// Snapshot saves what database 0 has now, for [Node.RestartFromSnapshot]. It stands for an RDB
-// file, or for the last fsync before a power failure. Clients cannot see that it was taken.
+// Snapshot saves the current contents of database 0 for [Node.RestartFromSnapshot]. It simulates an
+// RDB file, or the last fsync before a power failure. It is invisible to clients.
 func (n *Node) Snapshot() {
 	n.DB(snapshotDB).FlushDB()
 	n.copyTo(snapshotDB)
 }
 
-// RestartFromSnapshot is [Node.Restart] with the data of the last Snapshot, except for keys that
-// have expired. Cut the node off before, so that no client sees it halfway.
+// RestartFromSnapshot is like [Node.Restart], but restores the last Snapshot, except for keys that
+// have expired. Cut the node's link first, so that no client sees the intermediate state.
 func (n *Node) RestartFromSnapshot() {
 	n.Restart(false)
 	n.SwapDB(0, snapshotDB)
 	n.DB(snapshotDB).FlushDB()
 }
 
-// copyTo copies database 0 into an empty one. The script lets no other command run in between.
+// copyTo copies database 0 into the empty database db. It uses a script to make the copy atomic.
 func (n *Node) copyTo(db int) {
 	const script = `for _, key in ipairs(redis.call('KEYS', '*')) do redis.call('COPY', key, key, 'DB', ARGV[1]) end`
 	n.Server().Dispatch(server.NewPeer(bufio.NewWriter(io.Discard)), []string{"EVAL", script, "0", strconv.Itoa(db)})
 }
 
-// StartSaving turns the append-only file on again, as CONFIG SET appendonly yes does. The file has
-// the present data at once.
+// StartSaving enables the append-only file again, like CONFIG SET appendonly yes. The current data is
+// persisted immediately.
 func (n *Node) StartSaving() {
 	if n.setUnsaved(false) {
 		n.DB(fileDB).FlushDB()
 	}
 }
 
-// load replaces the node's data by that of its append-only file.
+// load replaces the node's data with the contents of its append-only file.
 func (n *Node) load() {
 	if n.setUnsaved(false) {
 		n.SwapDB(0, fileDB)
@@ -62,7 +62,7 @@ func (n *Node) load() {
 	}
 }
 
-// setUnsaved sets whether the append-only file is off, and reports whether it was.
+// setUnsaved sets whether the append-only file is disabled, and returns the previous setting.
 func (n *Node) setUnsaved(unsaved bool) (was bool) {
 	n.state.Lock()
 	defer n.state.Unlock()
@@ -70,8 +70,8 @@ func (n *Node) setUnsaved(unsaved bool) (was bool) {
 	return was
 }
 
-// answerConfig answers CONFIG GET *append* as a server does that writes every change to its disk.
-// It reports false for other arguments.
+// answerConfig replies to CONFIG GET *append* like a server that fsyncs every write. It returns false
+// for any other arguments.
 func (n *Node) answerConfig(c *server.Peer, args []string) bool {
 	if len(args) != 2 || !strings.EqualFold(args[0], "GET") || args[1] != "*append*" {
 		return false
@@ -90,11 +90,12 @@ func (n *Node) answerConfig(c *server.Peer, args []string) bool {
 	return true
 }
 
-// SetDiskFailing sets whether the node's last save has failed. Then it refuses writes and PING with
-// MISCONF, as Redis does by default (stop-writes-on-bgsave-error).
+// SetDiskFailing sets whether the node's last save failed. If it did, the node rejects writes and
+// PING with MISCONF, as Redis does by default (stop-writes-on-bgsave-error).
 func (n *Node) SetDiskFailing(failing bool) { n.failing.Store(failing) }
 
-// refuseIfDiskFails refuses a command while the node cannot save, and reports whether it has done so.
+// refuseIfDiskFails rejects writes and PING while the disk is failing. It reports whether it rejected
+// the command.
 func (n *Node) refuseIfDiskFails(c *server.Peer, cmd string) bool {
 	if !n.failing.Load() || n.scripts.goesOn(c) {
 		return false
@@ -106,13 +107,15 @@ func (n *Node) refuseIfDiskFails(c *server.Peer, cmd string) bool {
 	return true
 }
 
-// SetFull sets whether the node's memory is full. Then it refuses commands that may add data,
-// except those of a script that has written or deleted something (src/script.c, scriptVerifyOOM).
+// SetFull sets whether the node is out of memory. If it is, the node rejects commands that may add
+// data, unless they come from a script that has already written or deleted something (src/script.c,
+// scriptVerifyOOM).
 func (n *Node) SetFull(full bool) { n.full.Store(full) }
 
-// Evict deletes a key, if it exists, and counts one eviction in INFO. [Node.SetInfo] sets the policy.
-// A master evicts even while it refuses writes for lack of replicas. A replica evicts nothing: it gets
-// its master's evictions as deletions, and does not count them.
+// Evict deletes key, if it exists, and increments the eviction count in INFO. Use [Node.SetInfo] to
+// set the eviction policy. A master evicts keys even while it rejects writes because of too few
+// replicas. A replica never evicts: it receives its master's evictions as deletions, and does not
+// count them.
 func (n *Node) Evict(key string) {
 	n.Lock()
 	defer n.Unlock()
@@ -126,22 +129,24 @@ func (n *Node) Evict(key string) {
 }
 
 var (
-	// adding are the common commands with the flag denyoom.
+	// adding lists the common commands that have the denyoom flag.
 	adding = []string{
 		"APPEND", "DECR", "DECRBY", "GETSET", "HINCRBY", "HMSET", "HSET", "HSETNX", "INCR", "INCRBY", "LPUSH", "MSET",
 		"PSETEX", "RESTORE", "RPUSH", "SADD", "SET", "SETEX", "SETNX", "ZADD", "ZINCRBY",
 	}
-	// removing are the other common commands with the flag write.
+	// removing lists the other common commands that have the write flag.
 	removing = []string{
 		"DEL", "EXPIRE", "EXPIREAT", "GETDEL", "HDEL", "LPOP", "PERSIST", "PEXPIRE", "PEXPIREAT", "RENAME", "RPOP", "SREM",
 		"UNLINK", "ZPOPMAX", "ZPOPMIN", "ZREM", "ZREMRANGEBYRANK", "ZREMRANGEBYSCORE",
 	}
 )
 
-// Writes reports whether cmd, in capitals, is one of the common commands that change a key.
+// Writes reports whether cmd, which must be uppercase, is one of the common commands that modify a
+// key.
 func Writes(cmd string) bool { return slices.Contains(adding, cmd) || slices.Contains(removing, cmd) }
 
-// refuseIfFull refuses a command for which there is no memory, and reports whether it has done so.
+// refuseIfFull rejects commands that may add data while the node is out of memory. It reports whether
+// it rejected the command.
 func (n *Node) refuseIfFull(c *server.Peer, cmd string) bool {
 	if !n.full.Load() {
 		return false

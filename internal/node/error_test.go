@@ -17,13 +17,13 @@ import (
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
-// serverReply is an error that a server replied.
+// serverReply is an error reply from a server.
 type serverReply string
 
 func (s serverReply) Error() string { return string(s) }
 func (s serverReply) RedisError()   {}
 
-// What a server says about a script's command is understood in the words of every version.
+// Errors from a script's commands are recognized in the wording of every Redis version.
 func TestExplainScriptErrors(t *testing.T) {
 	const hash = "bd6f3018b28bbdb36260f19d3c44afed740db987"
 	const before, behind = "ERR Error running script (call to f_" + hash + "): @user_script:1: ", " script: " + hash + ", on @user_script:1."
@@ -48,8 +48,8 @@ func TestExplainScriptErrors(t *testing.T) {
 	}
 }
 
-// The error of a connection says which server has failed, the one that is asked or the master that
-// it names, and keeps its code. go-redis unwraps such an error once, which must lose neither.
+// A connection error identifies the server that failed, either the one that was queried or the master
+// that it named, and keeps its code. Both must survive go-redis unwrapping the error once.
 func TestErrorsOfConnectionsNameTheServer(t *testing.T) {
 	asked := memory.New("asked:1")
 	t.Cleanup(asked.Close)
@@ -64,7 +64,7 @@ func TestErrorsOfConnectionsNameTheServer(t *testing.T) {
 	expired := &tls.CertificateVerificationError{Err: x509.CertificateInvalidError{Reason: x509.Expired}}
 	for _, c := range []struct {
 		asked string // empty: the master is dialed directly
-		err   error  // of every server but asked:1
+		err   error  // returned for every server except asked:1
 		want  string
 		code  Code
 	}{

@@ -17,7 +17,7 @@ const Prefix = "quorumlock:"
 // Keys that exist once per node.
 const (
 	MetaKey       = Prefix + "meta"
-	nodesKey      = Prefix + "nodes"
+	NodesKey      = Prefix + "nodes"
 	fencesKey     = Prefix + "fences"
 	waitingKey    = Prefix + "waiting"
 	tombstonesKey = Prefix + "tombstones"

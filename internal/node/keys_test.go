@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// Released clients choose the fence counter of a key by its CRC-32, whatever bytes the key has.
+// Released clients choose a key's fencing token counter by its CRC-32, for keys with arbitrary bytes.
 func TestFenceField(t *testing.T) {
 	random := rand.NewChaCha8([32]byte{})
 	for length := range 1000 {

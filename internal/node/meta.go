@@ -8,40 +8,40 @@ import (
 	"time"
 )
 
-// Meta is the value of a node's meta key, quorumlock:meta. In format 1 it is stored as
+// Meta is the value of a node's meta key, quorumlock:meta. Format 1 is:
 //
 //	READY LONGEST MAXTTL NODES DEPLOYMENT DURABLE RUN HISTORY
 //
-// With a Replicas setting, "REPLICAS LINKS" follows. Clients that do not know the setting take such
-// a value for a later format, and so never lock without confirmation. The value of a later format
-// may begin with the oldest version that understands it, such as v2.0.0.
+// If Replicas is set, "REPLICAS LINKS" is appended. Clients without replica support treat such a
+// value as a newer format, so they never lock without confirmation. A value in a newer format may
+// start with the oldest version that understands it, such as v2.0.0.
 //
 // Scripts parse and format the same value with lua/meta.lua.
 type Meta struct {
-	// Ready is when the node starts to grant, or when it got its configuration if that is later. It
-	// is stored in µs of the node's own clock, with 16 digits.
+	// Ready is when the node starts granting locks, or when it received its configuration if that is
+	// later. It is stored as 16 digits, in µs on the node's own clock.
 	Ready time.Time
-	// Longest is the longest TTL that the last restart wait allows for. It is stored in ms.
+	// Longest is the longest TTL that the last restart wait covers. It is stored in ms.
 	Longest time.Duration
-	// Settings are those of the deployment. MaxTTL is stored in ms, and a Deployment without a name
-	// as "-". The name may end with [Upgrade].
+	// Settings holds the deployment's settings. MaxTTL is stored in ms, and an empty Deployment is
+	// stored as "-". The name may end with [Upgrade].
 	Settings Settings
-	// Durable is the durable mark: a restart loses nothing. It is stored as 1 or 0.
+	// Durable is the durable mark, which means that a restart loses no data. It is stored as 1 or 0.
 	Durable bool
-	// Run is the run id of the server process that has written the value; "-" if that is not known.
+	// Run is the run ID of the server process that wrote the value, or "-" if it is unknown.
 	Run string
-	// History is "REPLID/EVICTED", which changes with a promotion and with an eviction.
+	// History is "REPLID/EVICTED". It changes on every promotion or eviction.
 	History string
-	// Links is how many replicas had ever connected when the node's info was last read (R13). It is
-	// stored only with a Replicas setting.
+	// Links is the total number of replica connections as of the last time the node's info was read
+	// (R13). It is stored only if Replicas is set.
 	Links int64
 }
 
 var metaForm = regexp.MustCompile(`^(?P<ready>\d+) (?P<longest>\d+) (?P<maxTTL>\d+) (?P<nodes>\d+) (?P<deployment>\S+) ` +
 	`(?P<durable>\d) (?P<run>\S+) (?P<history>\S+/\S+)(?: (?P<replicas>\d+) (?P<links>\d+))?$`)
 
-// ParseMeta parses the value of a meta key. It reports false, with the zero Meta, if the value is
-// empty or of another format.
+// ParseMeta parses the value of a meta key. It returns the zero Meta and false if the value is empty
+// or in a different format.
 func ParseMeta(value string) (Meta, bool) {
 	match := metaForm.FindStringSubmatch(value)
 	if match == nil {
@@ -49,7 +49,7 @@ func ParseMeta(value string) (Meta, bool) {
 	}
 	text := func(name string) string { return match[metaForm.SubexpIndex(name)] }
 	number := func(name string) int64 {
-		n, _ := strconv.ParseInt(text(name), 10, 64) // A field that is left out is 0.
+		n, _ := strconv.ParseInt(text(name), 10, 64) // An omitted field is 0.
 		return n
 	}
 	m := Meta{
@@ -71,7 +71,7 @@ func ParseMeta(value string) (Meta, bool) {
 	return m, true
 }
 
-// String returns the value as a node stores it.
+// String returns the value in its stored form.
 func (m Meta) String() string {
 	s, durable := m.Settings, 0
 	if m.Durable {

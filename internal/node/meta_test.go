@@ -52,7 +52,7 @@ func TestMetaRoundTrip(t *testing.T) {
 	}
 }
 
-// The stored form is that of the released versions, and no other form is taken for it.
+// The stored format matches that of the released versions, and no other format is accepted.
 func TestMetaForm(t *testing.T) {
 	const stored = "0001700000000000 30000 10000 3 - 0 abc def/4 2 7"
 	want := node.Meta{

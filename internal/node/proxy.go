@@ -15,12 +15,12 @@ var errProxy = &Error{
 	Permanent: true, Unavailable: true,
 }
 
-// hangsUpAtHello reports whether the other side answers PING, and then closes the same connection
-// at HELLO, as twemproxy does. Redis answers both commands or neither, if only with an error. So a
-// TLS port, a server that restarts and a gateway whose server is down are not mistaken for a proxy.
+// hangsUpAtHello reports whether the peer replies to PING but closes the connection on HELLO, as
+// twemproxy does. Redis replies to both commands (possibly with an error) or to neither, so a TLS
+// port, a restarting server, or a gateway whose backend is down is not mistaken for a proxy.
 //
-// hangsUpAtHello sends no credentials, closes the connection, and returns when ctx ends at the
-// latest.
+// hangsUpAtHello sends no credentials and closes the connection. It returns no later than when ctx is
+// done.
 func hangsUpAtHello(ctx context.Context, c net.Conn) bool {
 	defer c.Close()
 	defer context.AfterFunc(ctx, func() { _ = c.Close() })()
@@ -33,7 +33,7 @@ func hangsUpAtHello(ctx context.Context, c net.Conn) bool {
 		return err
 	}
 	const ping, hello = "*1\r\n$4\r\nping\r\n", "*2\r\n$5\r\nhello\r\n$1\r\n2\r\n"
-	// PING is sent twice: a server with too many clients writes one line before it hangs up.
+	// Send PING twice, because a server with too many clients writes one line before it disconnects.
 	for range 2 {
 		if ask(ping) != nil {
 			return false
@@ -42,7 +42,7 @@ func hangsUpAtHello(ctx context.Context, c net.Conn) bool {
 	return hungUp(ask(hello))
 }
 
-// hungUp reports whether err says that the other side has closed the connection.
+// hungUp reports whether err indicates that the peer closed the connection.
 func hungUp(err error) bool {
 	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrClosedPipe) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
 }

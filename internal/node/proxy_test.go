@@ -15,10 +15,10 @@ import (
 	"github.com/quorumlock/quorumlock/internal/node"
 )
 
-// A proxy that hangs up at HELLO is named, and nothing else that closes a connection is called so.
+// A proxy that hangs up at HELLO is diagnosed as such, and other causes of a closed connection are not.
 func TestProxyThatHangsUpAtHello(t *testing.T) {
 	const proxy, closed = "cannot be a node", "connection closed by the node"
-	// serve replies to every command. It hangs up at the command last.
+	// serve replies to every command, but hangs up when it receives the command last.
 	serve := func(reply, last string) func(net.Conn) {
 		return func(c net.Conn) {
 			command := make([]byte, 1000)
@@ -57,7 +57,8 @@ func TestProxyThatHangsUpAtHello(t *testing.T) {
 					go func() {
 						defer server.Close()
 						handle(server)
-						// Unlike a socket, a pipe that is closed refuses a deadline, and then nobody reads it.
+						// Unlike a socket, a closed pipe rejects a deadline, and would then never be
+						// read.
 						time.Sleep(time.Millisecond)
 					}()
 					return own, nil

@@ -2,9 +2,9 @@ package parallel
 
 import "sync"
 
-// Group tracks goroutines. Unlike with a [sync.WaitGroup], Go may be called at any time, even while
-// Wait is returning, so timers that fire during shutdown need no coordination. The zero value is ready
-// to use.
+// Group tracks goroutines. Unlike with [sync.WaitGroup], Go may be called at any time, even while
+// Wait is returning, so timers that fire during shutdown need no coordination. The zero value is
+// ready to use.
 type Group struct {
 	mu      sync.Mutex
 	running int           // guarded by mu

@@ -4,8 +4,8 @@ package parallel
 
 import "sync"
 
-// Map calls do for each item in a goroutine of its own, waits for all calls, and returns their
-// results in the order of items. The caller can therefore merge the results without a mutex.
+// Map calls do for each item in its own goroutine, waits for all calls, and returns their results in
+// the order of items. The caller can therefore merge the results without a mutex.
 func Map[T, R any](items []T, do func(T) R) []R {
 	results := make([]R, len(items))
 	var calls sync.WaitGroup

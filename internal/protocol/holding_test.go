@@ -9,8 +9,8 @@ import (
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// The present nodes say who holds a key. Each case has a word for each node: the value that it
-// shows, - for none, or ? if it does not answer. The first three are the present nodes.
+// The present nodes determine who holds a key. Each case has one word per node: its value, - for none,
+// or ? if it does not respond. The first three are the present nodes.
 func TestWhoHolds(t *testing.T) {
 	for nodes, want := range map[string]string{
 		"t t -":       "t held decided",
@@ -50,7 +50,7 @@ func TestWhoHolds(t *testing.T) {
 // Left is how long a majority keeps the value or, without a majority, how long all its nodes do.
 func TestHoldingLeft(t *testing.T) {
 	for _, c := range []struct {
-		left []time.Duration // of the first nodes of five
+		left []time.Duration // for the first of five nodes
 		want time.Duration
 	}{
 		{[]time.Duration{5, 1, 4, 2, 3}, 3},
@@ -68,7 +68,8 @@ func TestHoldingLeft(t *testing.T) {
 	}
 }
 
-// The details come from the first node that knows the most, and the fence is the largest one.
+// The details come from the first node with the most information, and the fencing token is the largest
+// one.
 func TestHoldingDetails(t *testing.T) {
 	reader := Value(ReaderID(string(writer)))
 	for name, c := range map[string]struct {

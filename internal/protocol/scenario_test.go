@@ -1,84 +1,35 @@
 package protocol
 
 import (
-	"flag"
 	"fmt"
-	"os"
-	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/scenario"
 	"github.com/quorumlock/quorumlock/quorum"
 )
-
-var update = flag.Bool("update", false, "rewrite the expected output in testdata; review the diff")
 
 // A machine is the state machine under test. It handles an event and returns its output lines.
 type machine interface{ handle(e *event) []string }
 
-// runScenarios runs the files in a directory of testdata. A file looks like this:
-//
-//	== name of a scenario, which starts with a new machine at time 0
-//	# a comment that names the rule
-//	3.6s event argument option=value
-//		expected output, indented by a tab
-//
-// The time before an event is optional. An event with no indented lines must have no output.
+// runScenarios runs the files in a directory of testdata; see package scenario.
 func runScenarios(t *testing.T, dir string, newMachine func() machine) {
-	paths, _ := filepath.Glob(filepath.Join("testdata", dir, "*.txt"))
-	if len(paths) == 0 {
-		t.Fatalf("no scenarios in testdata/%s", dir)
-	}
-	for _, path := range paths {
-		t.Run(strings.TrimSuffix(filepath.Base(path), ".txt"), func(t *testing.T) {
-			runFile(t, path, newMachine)
-		})
-	}
-}
-
-func runFile(t *testing.T, path string, newMachine func() machine) {
-	data, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	lines := strings.Split(strings.ReplaceAll(string(data), "\r\n", "\n"), "\n")
-	var rewritten []string
-	m, now := newMachine(), new(scenarioClock)
-	for i := 0; i < len(lines); i++ {
-		line := lines[i]
-		rewritten = append(rewritten, line)
-		if strings.HasPrefix(line, "== ") {
-			m, now = newMachine(), new(scenarioClock)
-			continue
+	scenario.Run(t, dir, func(t *testing.T) scenario.Machine {
+		m, now := newMachine(), new(scenarioClock)
+		return func(line *scenario.Event) []string {
+			now.elapsed = line.At
+			e := parseEvent(t, line, now)
+			output := m.handle(e)
+			if len(e.options) > 0 {
+				e.fatalf("unknown options %v", e.options)
+			}
+			line.At = now.elapsed
+			return output
 		}
-		if strings.TrimSpace(line) == "" || strings.HasPrefix(line, "#") {
-			continue
-		}
-		e := parseEvent(t, fmt.Sprintf("%s:%d", path, i+1), line, now)
-		got := m.handle(e)
-		if len(e.options) > 0 {
-			e.fatalf("unknown options %v", e.options)
-		}
-		var want []string
-		for ; i+1 < len(lines) && strings.HasPrefix(lines[i+1], "\t"); i++ {
-			want = append(want, lines[i+1][1:])
-		}
-		if !*update && !slices.Equal(got, want) {
-			t.Errorf("%s: %s\n got %q\nwant %q", e.where, line, got, want)
-		}
-		for _, output := range got {
-			rewritten = append(rewritten, "\t"+output)
-		}
-	}
-	if *update {
-		if err := os.WriteFile(path, []byte(strings.Join(rewritten, "\n")), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
+	})
 }
 
 // scenarioClock is the time since a scenario began.
@@ -104,17 +55,9 @@ type event struct {
 	options map[string]string // reading an option removes it, so that typos are reported
 }
 
-func parseEvent(t *testing.T, where, line string, now *scenarioClock) *event {
-	e := &event{scenarioClock: now, t: t, where: where, options: map[string]string{}}
-	words := strings.Fields(line)
-	if at, err := time.ParseDuration(words[0]); err == nil && len(words) > 1 {
-		if at < now.elapsed {
-			e.fatalf("the time is already %v", now.elapsed)
-		}
-		now.elapsed, words = at, words[1:]
-	}
-	e.name = words[0]
-	for _, word := range words[1:] {
+func parseEvent(t *testing.T, line *scenario.Event, now *scenarioClock) *event {
+	e := &event{scenarioClock: now, t: t, where: line.Where, name: line.Words[0], options: map[string]string{}}
+	for _, word := range line.Words[1:] {
 		if name, value, ok := strings.Cut(word, "="); ok {
 			e.options[name] = value
 		} else {

@@ -11,7 +11,7 @@ import (
 	"github.com/google/uuid"
 )
 
-// No writer is taken for a reader, whichever version or program has made its id.
+// No writer is mistaken for a reader, regardless of which version or program generated its ID.
 func TestReaderIDs(t *testing.T) {
 	for range 1000 {
 		id := NewOwnerID(NewProcess(), time.Now())
@@ -21,7 +21,7 @@ func TestReaderIDs(t *testing.T) {
 	}
 }
 
-// Whatever a node says of readers, their name can be printed, and there is at least one.
+// For any reply about readers, their name is printable and their count is at least one.
 func TestHoldersOfAnyText(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	parts := []string{"\n", "\n", "2", "-1", "99999999999999999999", "web-1", "\x1b[2J", "\xff", ", ", strings.Repeat("x", 200)}

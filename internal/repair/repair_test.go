@@ -16,8 +16,8 @@ import (
 	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
-// Two nodes of three that lack a ticket are witnesses that it is over, but only in a reading that is
-// shorter than a restart wait.
+// If two of three nodes lack a ticket, that proves it is over, but only if the read took less than a
+// restart wait.
 func TestSlowReadingDeletesNothing(t *testing.T) {
 	const maxTTL = time.Second
 	for roundTrip, wantDeleted := range map[time.Duration]bool{maxTTL / 4: true, 2 * maxTTL: false} {

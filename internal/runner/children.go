@@ -8,23 +8,24 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// children are the processes that this process has started, and has yet to wait for. All of them
-// are started by startChild. Other children are orphans: see adoptOrphans.
+// children tracks the processes started by startChild that have not been waited for yet. Any other
+// child is an adopted orphan; see adoptOrphans.
 var children = struct {
-	// mu is also held while a child is started, so that no child inherits the files of another child.
-	// redlock and a watchdog detect each other's exit by the end of a pipe, which works only if no
-	// third process has the pipe open.
+	// mu is also held while starting a child, so that no child inherits another child's file
+	// descriptors. redlock and a watchdog detect each other's exit by EOF on a pipe, which works only
+	// if no third process has the pipe open.
 	mu   sync.Mutex
 	pids map[int]bool // guarded by mu
 }{pids: make(map[int]bool)}
 
-// startChild starts a process, which inherits some files under the numbers that they have here. The
-// caller has to call waitChild, unless there is an error.
+// startChild starts a process that inherits the given files under their current descriptor numbers.
+// Unless it returns an error, the caller must call waitChild.
 func startChild(cmd *exec.Cmd, inherited ...*os.File) error {
 	children.mu.Lock()
 	defer children.mu.Unlock()
 	for _, file := range inherited {
-		// Not by ExtraFiles, which begin at 3: the user may hand on a file 3 to the command.
+		// ExtraFiles is not an option, because it starts at descriptor 3, which the user may want to pass
+		// to the command.
 		if _, err := unix.FcntlInt(file.Fd(), unix.F_SETFD, 0); err != nil {
 			return err
 		}
@@ -37,7 +38,7 @@ func startChild(cmd *exec.Cmd, inherited ...*os.File) error {
 	return nil
 }
 
-// waitChild waits for a process of startChild.
+// waitChild waits for a process started by startChild.
 func waitChild(cmd *exec.Cmd) error {
 	err := cmd.Wait()
 	children.mu.Lock()
@@ -46,7 +47,7 @@ func waitChild(cmd *exec.Cmd) error {
 	return err
 }
 
-// runChild starts a process, and waits for it.
+// runChild starts a process and waits for it to exit.
 func runChild(cmd *exec.Cmd) error {
 	if err := startChild(cmd); err != nil {
 		return err
@@ -54,8 +55,8 @@ func runChild(cmd *exec.Cmd) error {
 	return waitChild(cmd)
 }
 
-// reapOrphans waits for the orphans that have ended, which would otherwise stay as zombies. It does
-// not block. It may leave some for the next call, if a process of startChild has just ended.
+// reapOrphans reaps orphans that have exited and would otherwise remain zombies. It does not block.
+// If a process started by startChild has just exited, some orphans may be left for the next call.
 func reapOrphans() {
 	children.mu.Lock()
 	defer children.mu.Unlock()

@@ -10,26 +10,26 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Exit codes that are not the command's own. Those below 100 are from sysexits.h, the others are
-// those of env(1) and of shells.
+// Exit codes that come from redlock rather than from the command. Codes below 100 follow sysexits.h,
+// and the others follow env(1) and the shell.
 const (
-	CodeUsage     = 64 // the command line, or the settings of the nodes
-	CodeNoQuorum  = 69 // too few nodes grant locks
+	CodeUsage     = 64 // invalid command line or node settings
+	CodeNoQuorum  = 69 // too few nodes are granting locks
 	CodeHeld      = 75 // another process holds the key
-	CodeLost      = 76 // the lease could not be kept
+	CodeLost      = 76 // the lease was lost
 	CodeFailed    = 125
 	CodeCannotRun = 126
 	CodeNotFound  = 127
-	codeSignal    = 128 // plus the number of the signal
+	codeSignal    = 128 // plus the signal number
 )
 
-// terminationSignals are the signals by which a user or a service manager terminates a program. A
-// shell leaves a loop after ^C, and systemd counts a service as stopped rather than failed, only if
-// the program has died of the signal. So redlock dies of the signal that has terminated its
+// terminationSignals are the signals that users and service managers send to terminate a program. A
+// shell breaks out of a loop on ^C, and systemd treats a service as stopped rather than failed, only
+// if the program was killed by the signal. redlock therefore re-raises the signal that terminated its
 // command.
 var terminationSignals = []os.Signal{unix.SIGHUP, unix.SIGINT, unix.SIGTERM}
 
-// exitCode is the code of a process that has ended: -N if signal N has ended it.
+// exitCode returns a process's exit code, or -N if it was killed by signal N.
 func exitCode(status syscall.WaitStatus) int {
 	if status.Signaled() {
 		return -int(status.Signal())
@@ -37,7 +37,7 @@ func exitCode(status syscall.WaitStatus) int {
 	return status.ExitStatus()
 }
 
-// shellCode is what a shell shows for a code of this package.
+// shellCode converts a result of exitCode to the status that a shell would report.
 func shellCode(code int) int {
 	if code < 0 {
 		return codeSignal - code
@@ -45,10 +45,10 @@ func shellCode(code int) int {
 	return code
 }
 
-// reraise lets this process die of the signal that code stands for, if that signal is one of
-// terminationSignals. Otherwise reraise returns the exit code that a shell would show.
+// reraise kills this process with the signal that code represents, if that is one of
+// terminationSignals. Otherwise it returns the exit status that a shell would report.
 func reraise(code int) int {
-	// The kernel does not let the first process of a container die of a signal.
+	// The kernel does not let a container's PID 1 kill itself with a signal.
 	if slices.Contains(terminationSignals, os.Signal(syscall.Signal(-code))) && os.Getpid() != 1 {
 		signal.Reset(syscall.Signal(-code))
 		_ = unix.Kill(os.Getpid(), syscall.Signal(-code))

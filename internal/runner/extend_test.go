@@ -2,6 +2,7 @@ package runner
 
 import (
 	"errors"
+	"fmt"
 	"log/slog"
 	"strings"
 	"syscall"
@@ -10,13 +11,20 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/inspect"
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/internal/supervision"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// holding returns a run that holds the key "k" and extends its lease, and the steps of that run.
+// holding returns a run that holds and renews a lease on the key "k", along with the run's steps.
 func holding(t *testing.T, nodes *redlocktest.Nodes, ttl time.Duration) (*run, []step) {
+	return holdingBy(t, ttl, nodes.Locker)
+}
+
+func holdingBy(t *testing.T, ttl time.Duration, newLocker func(redlock.Config) *redlock.Locker) (*run, []step) {
 	t.Helper()
 	r := &run{Spec: Spec{Signal: syscall.SIGTERM}, log: func(string) {}, unusable: make(chan string, 1)}
 	r.cfg = redlock.Config{TTL: ttl, Observer: r.observer(), Logger: slog.New(slog.DiscardHandler)}
@@ -24,7 +32,7 @@ func holding(t *testing.T, nodes *redlocktest.Nodes, ttl time.Duration) (*run, [
 	if err != nil {
 		t.Fatal(err)
 	}
-	locker := nodes.Locker(r.cfg)
+	locker := newLocker(r.cfg)
 	supervision.Enable(locker, &renewPolicy{r.Spec, r.cfg, steps})
 	if r.lease, err = locker.Lock(t.Context(), "k"); err != nil {
 		t.Fatal(err)
@@ -32,70 +40,85 @@ func holding(t *testing.T, nodes *redlocktest.Nodes, ttl time.Duration) (*run, [
 	return r, steps
 }
 
-// No step is due because of a pause of the nodes of a third of the TTL, whenever that begins.
-func TestCommandOutlivesAPause(t *testing.T) {
+// No step is due because of an outage that a lease is guaranteed to survive, whenever it begins. For
+// short TTLs, the same holds for a hang of a third of the TTL.
+func TestCommandOutlivesAnOutage(t *testing.T) {
 	for _, ttl := range []time.Duration{500 * ms, 1600 * ms, 3200 * ms, 5000 * ms, 7200 * ms, 10000 * ms, 30000 * ms} {
-		t.Run(ttl.String(), func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				nodes := redlocktest.Start(t, 1)
-				r, steps := holding(t, nodes, ttl)
-				watch := func(d time.Duration) {
-					for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(min(ttl/500, time.Until(end))) {
-						if left := r.lease.Left(); left <= steps[0].left {
-							t.Fatalf("the lease has %v left, and the first step is due at %v", left, steps[0].left)
+		for _, kind := range []memory.Outage{memory.Hang, memory.Refusal, memory.PacketLoss, memory.DeadPath} {
+			length := protocol.SurvivableOutage(ttl)
+			if kind == memory.Hang {
+				length = max(length, ttl/3)
+			} else if length == 0 {
+				continue
+			}
+			t.Run(fmt.Sprint(ttl, " ", kind), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					server, network := testutil.Server(t, "node:6379"), &memory.Network{}
+					network.SetRTT(ms)
+					r, steps := holdingBy(t, ttl, func(cfg redlock.Config) *redlock.Locker {
+						l := testutil.Locker(t, cfg, testutil.Options(server.Name, network.Dialer(func() *memory.Node { return server })))
+						testutil.Must(t, l.Init(t.Context()))
+						return l
+					})
+					watch := func(d time.Duration) {
+						for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(min(ttl/500, time.Until(end))) {
+							if left := r.lease.Left(); left <= steps[0].left {
+								t.Fatalf("the lease has %v left, and the first step is due at %v", left, steps[0].left)
+							}
 						}
 					}
-				}
-				for i := range time.Duration(20) {
-					nodes.Hang()
-					watch(ttl / 3)
-					nodes.Heal()
-					watch(ttl/4 + i*ttl/53) // so that each pause begins at another point
-				}
+					for i := range time.Duration(10) {
+						network.Begin(kind)
+						watch(length)
+						network.Heal()
+						watch(time.Second + ttl/4 + i*ttl/530) // so that each outage begins at another point
+					}
+					time.Sleep(time.Minute) // for retransmissions
+				})
 			})
-		})
+		}
 	}
 }
 
-// The lease is extended in time also with the longest --kill-after, and with --on-lost warn.
-func TestExtendEvery(t *testing.T) {
+// The lease is renewed in time even with the longest --kill-after, and with --on-lost warn.
+func TestRenewEvery(t *testing.T) {
 	for want, spec := range map[string]Spec{
-		"479ms":  {Signal: syscall.SIGTERM},
-		"166ms":  {Signal: syscall.SIGTERM, KillAfter: 3250 * ms},
-		"1.104s": {},
+		"125ms": {Signal: syscall.SIGTERM},
+		"100ms": {Signal: syscall.SIGTERM, KillAfter: 3250 * ms},
+		"687ms": {},
 	} {
 		steps, err := newSteps(spec, redlock.Config{TTL: 10 * time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := extendEvery(10*time.Second, steps).Round(ms); got.String() != want {
+		if got := renewEvery(10*time.Second, steps).Round(ms); got.String() != want {
 			t.Errorf("%+v: got %v, want %s", spec, got, want)
 		}
 	}
 }
 
-// The interval follows a TTL that the deployment's MaxTTL has cut, as the steps do. It stays if the
-// lease has a longer TTL, or a TTL too short for any steps.
+// Like the steps, the interval adapts to a TTL that the deployment's MaxTTL has reduced. It is
+// unchanged if the lease has a longer TTL, or one too short for any steps.
 func TestRenewPolicyFollowsTTL(t *testing.T) {
 	p := &renewPolicy{spec: Spec{Signal: syscall.SIGTERM}, cfg: redlock.Config{TTL: 10 * time.Second}}
 	var err error
 	if p.steps, err = newSteps(p.spec, p.cfg); err != nil {
 		t.Fatal(err)
 	}
-	for ttl, want := range map[time.Duration]time.Duration{30 * time.Second: 479 * ms, 3 * time.Second: 87 * ms, 499 * ms: 479 * ms} {
+	for ttl, want := range map[time.Duration]time.Duration{30 * time.Second: 125 * ms, 3 * time.Second: 100 * ms, 499 * ms: 125 * ms} {
 		if got := p.Interval(ttl).Round(ms); got != want {
 			t.Errorf("a TTL of %v: got %v, want %v", ttl, got, want)
 		}
 	}
 }
 
-// A lease counts as ended by force, whatever a minority of the nodes does. It does not if another
-// client may get the key at once.
+// A forced unlock is recognized regardless of what a minority of the nodes does, unless another client
+// could acquire the key immediately.
 func TestEndedByForce(t *testing.T) {
 	type faults = *redlocktest.Nodes
 	for name, c := range map[string]struct {
 		nodes         int
-		before, after func(faults) // the force; may be nil
+		before, after func(faults) // called around the forced unlock; may be nil
 		forced        []int
 		deleted       []int
 		want          bool
@@ -154,6 +177,7 @@ func TestCommandOutlivesSlowNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := redlocktest.Start(t, 3)
 		r, steps := holding(t, nodes, redlock.DefaultTTL)
+		synctest.Wait() // The first lock starts background requests, which a renewal would queue behind.
 		nodes.Slow(time.Second)
 		for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(20 * ms) {
 			if left := r.lease.Left(); left <= steps[0].left {
@@ -167,7 +191,7 @@ func TestCommandOutlivesSlowNodes(t *testing.T) {
 		if why := r.why("", 0); !strings.Contains(why, "node-0") || !strings.Contains(why, "(TTL)") {
 			t.Errorf("got the reason %q", why)
 		}
-		// A renewal also goes unanswered if this process is stopped, and then the nodes are not to blame.
+		// A renewal also goes unanswered if this process is stopped, which is not the nodes' fault.
 		<-r.lease.Done()
 		if why := r.why("redlock was stopped", 0); why != "redlock was stopped" {
 			t.Errorf("after a stop, got the reason %q", why)

@@ -11,8 +11,8 @@ import (
 
 const ms = time.Millisecond
 
-// A command whose lease is not extended is asked to end, then killed, both while the lease is still
-// held.
+// A command whose lease is not renewed is asked to terminate and then killed, both while the lease is
+// still valid.
 func TestCountdown(t *testing.T) {
 	type look struct {
 		at, left time.Duration
@@ -64,7 +64,7 @@ func TestCountdown(t *testing.T) {
 	}
 }
 
-// Times that leave no room to extend the lease or to end the command are refused.
+// Timings that leave no room to renew the lease or terminate the command are rejected.
 func TestNewStepsRefuses(t *testing.T) {
 	for want, c := range map[string]struct {
 		grace time.Duration
@@ -81,10 +81,10 @@ func TestNewStepsRefuses(t *testing.T) {
 	}
 }
 
-// More time than a process has slept went by because the machine or the process stood still, or
-// because a clock was set.
+// If more time has passed than a process slept, the message names the cause: a suspended machine, a
+// stopped process, or a clock step.
 func TestUnseen(t *testing.T) {
-	const hour, none = time.Hour, 250 * ms // none: as long as it slept
+	const hour, none = time.Hour, 250 * ms // none is just the time that it slept
 	for want, c := range map[string]struct{ ran, boot, wall, left time.Duration }{
 		"":                                      {1200 * ms, 1200 * ms, 1250 * ms, 6 * time.Second},
 		"this machine was suspended for 1h0m0s": {none, none + hour, none + hour, 0},
@@ -100,7 +100,7 @@ func TestUnseen(t *testing.T) {
 	}
 }
 
-// The earlier of two clocks counts: one may have stood still.
+// The clock that reaches the deadline first wins, because the other may have been stopped.
 func TestInstantUntil(t *testing.T) {
 	at := instant{Boot: 100, Wall: 1000}
 	for now, want := range map[instant]time.Duration{{90, 990}: 10, {90, 1005}: -5, {105, 900}: -5} {

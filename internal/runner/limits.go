@@ -8,44 +8,45 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// This file keeps redlock spread within the limits of its process. A process that has used up its
-// files cannot read its list or reconnect to a node, and without threads its watchdogs crash.
+// This file keeps redlock spread within its process's resource limits. A process that runs out of
+// file descriptors cannot read its list or reconnect to a node, and its watchdogs crash if they run
+// out of threads.
 
 const (
-	// filesPerWorker are the two pipes to the watchdog, and the handle of its process.
+	// filesPerWorker covers the two pipes to the watchdog and the watchdog's process handle.
 	filesPerWorker = 3
-	// filesPerNode are the connections for requests and for notifications, and one that replaces
+	// filesPerNode covers the request connection, the notification connection, and a replacement for
 	// either.
 	filesPerNode = 3
-	// spareFiles are for the command of the list, the start of one watchdog, name lookups and --stop.
+	// spareFiles covers the --list command, starting one watchdog, DNS lookups and --stop.
 	spareFiles = 20
 
-	// threadsPerWorker are 12 threads of the watchdog, and 4 for the worker. A worker that needs more
-	// is noticed by [roomForWorker].
+	// threadsPerWorker allows 12 threads for the watchdog and 4 for the worker. [roomForWorker]
+	// accounts for workers that use more.
 	threadsPerWorker = 16
-	// spareTasks are the threads and processes that redlock itself and the command of the list may
-	// still need.
+	// spareTasks is the number of threads and processes reserved for redlock itself and the --list
+	// command.
 	spareTasks = 16
 )
 
-// headroom is what is left of a limit of the system.
+// headroom is the unused part of a system resource limit.
 type headroom struct {
 	free int
-	name string // of the limit, with its value and how to raise it
+	name string // describes the limit, its value and how to raise it
 }
 
-// unlimited is the headroom where there is no limit.
+// unlimited is the headroom when there is no limit.
 var unlimited = headroom{free: math.MaxInt32}
 
-// workerLimit is how many workers a process takes. It is not safe for concurrent use.
+// workerLimit is the maximum number of workers in a process. It is not safe for concurrent use.
 type workerLimit struct {
-	workers int    // 0: any number
-	cause   string // the limit of the system that decides; empty if the user does
+	workers int    // 0 means unlimited
+	cause   string // the system limit responsible; empty if --max-workers applies
 	warned  bool
 }
 
-// workerLimit returns the lowest of --max-workers and of what the system allows. It returns an
-// error if that is not even one worker.
+// workerLimit returns the lower of --max-workers and the number that the system limits allow. It
+// returns an error if they do not allow even one worker.
 func (s *spread) workerLimit(nodes int) (*workerLimit, error) {
 	limit := &workerLimit{workers: s.MaxWorkers}
 	for _, resource := range []struct {
@@ -67,7 +68,8 @@ func (s *spread) workerLimit(nodes int) (*workerLimit, error) {
 	return limit, nil
 }
 
-// warnIfBelow says once which limit of the system would keep this process from running all lines.
+// warnIfBelow logs a warning, once, if a system limit would prevent this process from running a
+// worker for every line.
 func (l *workerLimit) warnIfBelow(lines int, log func(string)) {
 	if isBinding := l.cause != "" && lines > l.workers; isBinding && !l.warned {
 		l.warned = true
@@ -75,8 +77,9 @@ func (l *workerLimit) warnIfBelow(lines int, log func(string)) {
 	}
 }
 
-// roomForWorker returns an error if another worker would use up the threads. The limit from the
-// start does not rule that out: workers may have many threads, and other programs share the limit.
+// roomForWorker returns an error if starting another worker would exhaust the thread limit. The limit
+// computed at startup does not rule this out, because workers may use many threads and other programs
+// share the limit.
 func roomForWorker() error {
 	const needed = threadsPerWorker + spareTasks/2
 	if tasks := freeTasks(needed); tasks.free < needed {

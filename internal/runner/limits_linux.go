@@ -13,8 +13,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// freeTasks returns how many more threads and processes this process and its children may start. A
-// result of at least enough may be too low, because counting exactly takes a pass over /proc.
+// freeTasks returns how many more threads and processes this process and its children may start. If
+// the result is at least enough, it may be an underestimate, because an exact count requires scanning
+// /proc.
 func freeTasks(enough int) headroom {
 	groups, _ := os.ReadFile("/proc/self/cgroup")
 	return lower(freeTasksOfCgroup("/sys/fs/cgroup", string(groups)), freeTasksOfUser(enough))
@@ -27,8 +28,8 @@ func lower(a, b headroom) headroom {
 	return a
 }
 
-// freeTasksOfCgroup returns the lowest headroom of a control group and its ancestors. groups is the
-// text of /proc/self/cgroup, in version 1 or 2.
+// freeTasksOfCgroup returns the smallest headroom among a cgroup and its ancestors. groups is the
+// contents of /proc/self/cgroup, in cgroup v1 or v2 format.
 func freeTasksOfCgroup(mount, groups string) headroom {
 	lowest := unlimited
 	for line := range strings.Lines(groups) {
@@ -36,7 +37,7 @@ func freeTasksOfCgroup(mount, groups string) headroom {
 		if len(fields) < 3 {
 			continue
 		}
-		controllers := fields[1] // empty in version 2
+		controllers := fields[1] // empty in cgroup v2
 		if controllers != "" && !slices.Contains(strings.Split(controllers, ","), "pids") {
 			continue
 		}
@@ -58,8 +59,8 @@ func readNumber(file string) (number int, ok bool) {
 	return number, err == nil
 }
 
-// freeTasksOfUser returns the headroom of RLIMIT_NPROC, which counts all threads of the user and
-// does not hold for root.
+// freeTasksOfUser returns the headroom of RLIMIT_NPROC, which counts all of the user's threads and
+// does not apply to root.
 func freeTasksOfUser(enough int) headroom {
 	var limit unix.Rlimit
 	if os.Getuid() == 0 || unix.Getrlimit(unix.RLIMIT_NPROC, &limit) != nil || limit.Cur >= math.MaxInt32 {
@@ -85,7 +86,7 @@ func threadsOfUser() (threads int) {
 		var tasks syscall.Stat_t
 		isProcess := strings.Trim(entry.Name(), "0123456789") == ""
 		if isProcess && syscall.Stat("/proc/"+entry.Name()+"/task", &tasks) == nil && int(tasks.Uid) == os.Getuid() {
-			threads += max(1, int(tasks.Nlink)-2) // the directory has a link for each thread, and two more
+			threads += max(1, int(tasks.Nlink)-2) // the directory has one link per thread, plus two
 		}
 	}
 	return threads

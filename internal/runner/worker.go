@@ -11,18 +11,19 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// worker is what a run of [Spread] has beyond one of [Run]. A worker has no standard input, and may
-// have to end while its lease goes on.
+// worker holds the additional state of a run started by [Spread]. A worker has no standard input, and
+// may have to stop while its lease is still valid.
 type worker struct {
-	line  string // of the list
-	label string // begins the messages of its watchdog
+	line  string // the worker's line from the list
+	label string // prefix for its watchdog's messages
 
-	signals   chan os.Signal // for the worker
-	handOver  chan struct{}  // closed when the worker is to get the signal that asks it to end
-	graceOver chan struct{}  // closed when it is to get SIGKILL
+	signals   chan os.Signal // signals to forward to the worker
+	handOff   chan struct{}  // closed when the worker should be asked to exit
+	graceOver chan struct{}  // closed when the worker should be sent SIGKILL
 }
 
 func (r *run) isWorker() bool { return r.worker.line != "" }
@@ -35,8 +36,8 @@ func (w *worker) pass(s os.Signal) {
 	}
 }
 
-// work runs the worker of a line under the lease of ctx, until no process of the worker is left. It
-// returns an error if the worker has failed.
+// work runs the worker for a line under the lease in ctx, until all of the worker's processes have
+// exited. It returns an error if the worker fails.
 func (s *spread) work(ctx context.Context, line string) error {
 	r := s.newRun(redlock.FromContext(ctx), line)
 	defer s.register(r)()
@@ -50,7 +51,7 @@ func (s *spread) work(ctx context.Context, line string) error {
 		r.log("not started: " + err.Error())
 		return err
 	}
-	for len(r.worker.signals) > 0 { // they were for the workers that ran then
+	for len(r.worker.signals) > 0 { // discard signals that were meant for earlier workers
 		<-r.worker.signals
 	}
 	if !s.Quiet {
@@ -81,16 +82,16 @@ func (s *spread) newRun(lease *redlock.Lease, line string) *run {
 			line:      line,
 			label:     "spread: " + key,
 			signals:   make(chan os.Signal, 16),
-			handOver:  make(chan struct{}),
+			handOff:   make(chan struct{}),
 			graceOver: make(chan struct{}),
 		},
 	}
 }
 
-// awaitStart waits until the rate limit lets a worker start, and the nodes have just extended its
-// lease. The library keeps a lease from one start to the next, so the lease may be about to run
-// out, and the worker would be terminated right after its start. awaitStart reports false if ctx
-// ends first.
+// awaitStart waits until the rate limit allows the worker to start, and then renews its lease. The
+// library keeps a lease across restarts of the worker, so the lease might otherwise be about to
+// expire, and the worker would be terminated right after starting. awaitStart returns false if ctx is
+// canceled first.
 func (s *spread) awaitStart(ctx context.Context, r *run) bool {
 	for {
 		select {
@@ -101,29 +102,28 @@ func (s *spread) awaitStart(ctx context.Context, r *run) bool {
 		if r.lease.Extend(ctx) == nil {
 			return ctx.Err() == nil
 		}
-		select {
-		case <-time.After(r.slack()):
-		case <-ctx.Done():
+		if !timing.Sleep(ctx, r.slack()) {
 			return false
 		}
 	}
 }
 
-// terminateWorker has a worker terminated when ctx ends: by its signal, and by SIGKILL after the
-// grace period. held ends when no process of the worker is left, and terminateWorker then returns.
+// terminateWorker terminates a worker when ctx is canceled, first with its configured signal and then
+// with SIGKILL after the grace period. It returns when held is canceled, which happens once all of
+// the worker's processes have exited.
 func (s *spread) terminateWorker(ctx, held context.Context, r *run) {
 	select {
 	case <-ctx.Done():
 	case <-held.Done():
 		return
 	}
-	if r.lease.Err() != nil { // hold terminates a command whose lease is over
+	if r.lease.Err() != nil { // hold handles termination after a lost lease
 		return
 	}
-	close(r.worker.handOver)
+	close(r.worker.handOff)
 
-	// After a second signal, a worker has only as much time as a worker whose lease runs out. The line
-	// of --stop then has the same time again.
+	// After a second signal, a worker gets only as much time as it would if its lease were expiring.
+	// The --stop command then gets the same amount of time.
 	killAfter := s.steps[0].left - s.steps[1].left
 	graceOver := time.After(s.Grace)
 	why := fmt.Sprintf("--grace %v has elapsed", s.Grace)
@@ -155,10 +155,10 @@ func (s *spread) terminateWorker(ctx, held context.Context, r *run) {
 	}
 }
 
-// logExit logs how a worker has exited, from the results of hold. It returns an error if the worker
-// has failed.
+// logExit logs how a worker exited, given the results of hold. It returns an error if the worker
+// failed.
 func (s *spread) logExit(r *run, code int, err error) error {
-	asked := isClosed(r.worker.handOver)
+	asked := isClosed(r.worker.handOff)
 	exit := fmt.Errorf("exited with code %d", shellCode(code))
 	clean := code == 0 || shellCode(code) == codeSignal+int(s.Signal)
 	switch {

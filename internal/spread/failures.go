@@ -7,34 +7,34 @@ import (
 	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
-// failures is the circuit breaker of one key in this process. After some failures in a row the
-// process refuses the key, which the assignment then moves to a process that has not failed it.
+// failures is this process's circuit breaker for one key. After several consecutive failures the
+// process refuses the key, and the assignment moves the key to a process where it has not failed.
 //
-// A refusal expires, because the cause may have been an outage that is over. The key then comes
-// back on probation: one failure renews the refusal, for twice as long. So a host that stays broken
-// interrupts a key more and more rarely.
+// A refusal expires, because the cause may have been a temporary outage. The key then returns on
+// probation: a single failure starts another refusal, twice as long as the last. A permanently broken
+// host thus interrupts the key less and less often.
 type failures struct {
-	count        int       // calls that have failed in a row
-	failedAt     time.Time // when a call has last failed, or was last found to hang
-	retried      time.Time // when the running call of Serve began; zero if none runs
-	refusals     int       // how often the key has been refused since it last worked
+	count        int       // number of consecutive failed calls
+	failedAt     time.Time // when a call last failed or was found to be hung
+	retried      time.Time // when the current call to Serve started; zero if none is running
+	refusals     int       // number of refusals since the key last succeeded
 	refusedUntil time.Time // zero unless the key is refused
 }
 
 const (
-	// refuseAfter is how many failures in a row move a key. With the backoff between them, the cause
-	// has lasted for about half a TTL.
+	// refuseAfter is the number of consecutive failures after which a key is refused. With backoff,
+	// that many failures take about half a TTL.
 	refuseAfter = 3
 	// The first refusal lasts for refusalTTLs times the TTL, 5 min by default.
 	refusalTTLs         = 30
 	maxRefusalDoublings = 4
 
 	longestBackoff = time.Minute
-	// recoveredAfter is how long a call must last for the failures before it to be forgotten.
+	// recoveredAfter is how long a call must run before earlier failures are forgotten.
 	recoveredAfter = time.Minute
 )
 
-// fail records a failure, and returns the backoff before the next try.
+// fail records a failure, and returns the backoff before the next attempt.
 func (f *failures) fail(now time.Time, ttl time.Duration) time.Duration {
 	f.count++
 	f.failedAt, f.retried = now, time.Time{}
@@ -48,7 +48,7 @@ func (f *failures) fail(now time.Time, ttl time.Duration) time.Duration {
 	return backoff - jitter(backoff)
 }
 
-// refuse begins a refusal, or prolongs the current refusal.
+// refuse starts a refusal, or extends the current one.
 func (f *failures) refuse(now time.Time, ttl time.Duration) {
 	if !f.isRefused() {
 		f.refusals++
@@ -57,14 +57,14 @@ func (f *failures) refuse(now time.Time, ttl time.Duration) {
 	f.failedAt, f.refusedUntil = now, now.Add(length+jitter(length))
 }
 
-// expire ends a refusal whose time is over.
+// expire clears the refusal if it has expired.
 func (f *failures) expire(now time.Time) {
 	if f.isRefused() && !now.Before(f.refusedUntil) {
 		f.count, f.refusedUntil = 0, time.Time{}
 	}
 }
 
-// last returns when the key has last failed; the zero time if f is nil.
+// last returns the time of the key's last failure, or the zero time if f is nil.
 func (f *failures) last() time.Time {
 	if f == nil {
 		return time.Time{}
@@ -80,5 +80,6 @@ func (f *failures) hasRecovered(now time.Time) bool {
 	return !f.retried.IsZero() && now.Sub(f.retried) >= recoveredAfter
 }
 
-// jitter returns up to a quarter of d, so that keys which fail together are not retried together.
+// jitter returns a random duration of up to d/4, so that keys which fail together are not retried
+// together.
 func jitter(d time.Duration) time.Duration { return rand.N(d/4 + 1) }

@@ -14,38 +14,38 @@ import (
 	"github.com/quorumlock/quorumlock/internal/spread/assign"
 )
 
-// participant is this process among those that share the keys. With each heartbeat it reports what
-// it can serve, and receives the reports of the others. All participants compute the same
-// assignment from the same reports and keys, so they need no leader.
+// participant represents this process in the group that shares the keys. With each heartbeat it
+// reports its capacity and receives the other participants' reports. All participants compute the
+// same assignment from the same reports and keys, so no leader is needed.
 //
-// Heartbeats are sent at a fixed interval, whether or not the earlier ones have been answered.
-// Otherwise a slow link would stretch the interval until the last one expires.
+// Heartbeats are sent at a fixed interval, without waiting for replies to earlier ones. Otherwise a
+// slow link could stretch the interval until the previous heartbeat expired.
 type participant struct {
 	*Config
 	id     string
-	active context.Context // ends when the participant has to leave
+	active context.Context // canceled when the participant must leave
 	warmAt time.Time       // when the warm-up is over
 	pool   *pool
 	lister *lister
 	search *orphanSearch
 
 	answers  chan answer
-	awaiting sync.WaitGroup             // has a goroutine for each heartbeat in flight
-	state    atomic.Pointer[GroupState] // the newest; written by the goroutine that has called Run
-	// listedElsewhere is how many keys another participant lists while checkEmptyList objects; else
-	// 0.
+	awaiting sync.WaitGroup             // tracks one goroutine per heartbeat in flight
+	state    atomic.Pointer[GroupState] // the latest state; written by the goroutine that called Run
+	// listedElsewhere is the number of keys that another participant lists while checkEmptyList is
+	// reporting a problem, and 0 otherwise.
 	listedElsewhere atomic.Int64
 
-	// The other fields belong to the goroutine that has called Run.
+	// The remaining fields are owned by the goroutine that called Run.
 	list       *keyList // nil until the lister has delivered a list
 	sent       uint64   // the sequence number of the last heartbeat
-	answered   uint64   // the sequence number of the heartbeat that has yielded state
+	answered   uint64   // the sequence number of the heartbeat that produced state
 	answeredAt time.Time
-	// healthySince is when the current series of states without an error began; zero in an outage.
+	// healthySince is the start of the current run of error-free states. It is zero during an outage.
 	healthySince time.Time
-	warming      bool                 // the heartbeat that has yielded state was sent during the warm-up
+	warming      bool                 // the heartbeat that produced state was sent during the warm-up
 	assigned     []assign.Participant // the participants from which the pool's claims were computed
-	atJoin       []assign.Participant // see recordAtJoin; sorted by id
+	atJoin       []assign.Participant // see recordAtJoin; sorted by ID
 	listPassed   bool                 // see checkEmptyList
 	shortage     shortage
 }
@@ -74,12 +74,12 @@ func newParticipant(active context.Context, cfg *Config) *participant {
 	return p
 }
 
-// heartbeatTTL is for how long a heartbeat counts. A participant that has died stops counting
-// before its leases expire, so that the others already wait for each key by then.
+// heartbeatTTL returns how long a heartbeat is valid. A dead participant's heartbeat expires before
+// its leases do, so the other participants are already waiting when its keys become free.
 func (p *participant) heartbeatTTL() time.Duration { return p.Locks.TTL() / 2 }
 
-// takePart sends heartbeats and acts on their answers until the participant has to leave. A process
-// without a list sends no heartbeats, because the keys assigned to it would stay without an owner.
+// takePart sends heartbeats and handles the replies until the participant must leave. A process
+// without a list sends no heartbeats, because any keys assigned to it would remain unowned.
 func (p *participant) takePart(ctx context.Context) {
 	defer p.awaiting.Wait()
 	due := time.NewTimer(p.heartbeatInterval())
@@ -111,8 +111,9 @@ func (p *participant) takePart(ctx context.Context) {
 	}
 }
 
-// heartbeat sends the participant's report. The answer arrives on p.answers, unless ctx ends first.
-// An answer is awaited for a whole TTL, because slow nodes can keep a lease alive for that long.
+// heartbeat sends the participant's report. The answer is delivered on p.answers unless ctx is
+// canceled first. It is awaited for a full TTL, because slow nodes can keep a lease alive for that
+// long.
 func (p *participant) heartbeat(ctx context.Context, ttl time.Duration) {
 	p.sent++
 	state := p.state.Load()
@@ -121,7 +122,7 @@ func (p *participant) heartbeat(ctx context.Context, ttl time.Duration) {
 	own.List, own.Listed = p.list.digest, len(p.list.keys)
 	own.Warming = time.Now().Before(p.warmAt)
 	// The other participants do not search for orphans while a participant reports Starting. A
-	// participant that cannot lock would block their search for good.
+	// participant that cannot lock would block their search indefinitely.
 	if state.Known && state.Err != nil {
 		own.Starting = false
 	}
@@ -138,7 +139,7 @@ func (p *participant) heartbeat(ctx context.Context, ttl time.Duration) {
 	})
 }
 
-// accept reports whether an answer is the newest so far, and records it if so. Answers arrive out
+// accept reports whether an answer is the newest so far, and records it if so. Answers can arrive out
 // of order, because several heartbeats may be in flight.
 func (p *participant) accept(a answer) bool {
 	if a.sequence < p.answered {
@@ -148,11 +149,11 @@ func (p *participant) accept(a answer) bool {
 	return true
 }
 
-// apply gives the pool the claims that follow from a state.
+// apply updates the pool's claims from a heartbeat's answer.
 //
-// The first state after the start or after an outage is not trusted, because other participants may
-// be about to appear. By the next heartbeat they also know of this participant, and are ready to
-// hand keys over when it asks.
+// The first state after startup or after an outage is not trusted, because other participants may be
+// about to appear. By the next heartbeat they also know about this participant, and are ready to hand
+// off keys when it asks for them.
 func (p *participant) apply(a answer) {
 	if a.Known {
 		p.checkEmptyList(a.Participants)
@@ -165,9 +166,9 @@ func (p *participant) apply(a answer) {
 		p.healthySince = time.Now()
 	}
 	trusted := a.Err == nil && a.sentAt.Sub(p.healthySince) >= p.heartbeatInterval()/10
-	// Participants that start together end their warm-up together, but the first state after the
-	// warm-up still shows the others as warming. An assignment from that state would claim all their
-	// keys.
+	// Participants that start together finish warming up together, but the first state after the
+	// warm-up still shows the others as warming up. An assignment based on that state would claim all
+	// of their keys.
 	warming := a.sentAt.Before(p.warmAt)
 	justWarm := p.warming && !warming && p.assigned != nil
 	p.warming = warming
@@ -183,10 +184,10 @@ func (p *participant) apply(a answer) {
 	p.search.schedule(trusted, a.Participants, p.list)
 }
 
-// checkEmptyList keeps a new process from being ready while its list is empty and another
-// participant's list is not. The failing readiness probe stops the rollout of a release that cannot
-// find the keys. A list that has passed is not checked again, because one process with an outdated
-// list would then make all others unready.
+// checkEmptyList keeps a new process unready while its list is empty and another participant's is
+// not. The failing readiness probe then halts the rollout of a release that cannot find the keys.
+// Once the check has passed it is not repeated, because one process with an outdated list would
+// otherwise make all the others unready.
 func (p *participant) checkEmptyList(participants []assign.Participant) {
 	if p.listPassed {
 		return
@@ -201,9 +202,9 @@ func (p *participant) checkEmptyList(participants []assign.Participant) {
 	p.listPassed = most == 0
 }
 
-// recordAtJoin remembers the participants that were there up to the first assignment, and keeps
-// track of the keys that they hold. [assign.Claims] needs these keys when such a participant has
-// gone, and its report has gone with it.
+// recordAtJoin records the participants seen before the first assignment, and tracks the keys that
+// they hold. [assign.Claims] needs those keys after such a participant has left and its report is no
+// longer available.
 func (p *participant) recordAtJoin(participants []assign.Participant) {
 	byID := func(p assign.Participant, id string) int { return cmp.Compare(p.ID, id) }
 	for _, other := range participants {
@@ -217,8 +218,8 @@ func (p *participant) recordAtJoin(participants []assign.Participant) {
 
 func isWarming(p assign.Participant) bool { return p.Warming }
 
-// claimAlike reports whether two lists of reports lead to the same claims. Which participants are
-// full matters only for keys that are refused.
+// claimAlike reports whether two lists of reports produce the same claims. Whether a participant is
+// full matters only if some key is refused.
 func claimAlike(a, b []assign.Participant) bool {
 	someRefuses := slices.ContainsFunc(a, assign.Participant.RefusesAny)
 	return slices.EqualFunc(a, b, func(x, y assign.Participant) bool {
@@ -227,7 +228,7 @@ func claimAlike(a, b []assign.Participant) bool {
 	})
 }
 
-// logTrouble logs each new reason why the process takes no new keys, and the end of the trouble.
+// logTrouble logs each new reason that the process cannot take new keys, and logs when it recovers.
 func (p *participant) logTrouble(before, now *GroupState) {
 	if now.Kind == before.Kind {
 		return
@@ -239,7 +240,7 @@ func (p *participant) logTrouble(before, now *GroupState) {
 	}
 }
 
-// assign gives the pool a claim for each listed key.
+// assign computes a claim for each listed key and passes the claims to the pool.
 func (p *participant) assign() {
 	claims := make(map[string]assign.Claim, len(p.list.keys))
 	for k, claim := range assign.Claims(p.list.keys, p.assigned, p.atJoin, p.id) {
@@ -248,7 +249,7 @@ func (p *participant) assign() {
 	p.pool.assign(claims)
 }
 
-// observe reports to the observer how the keys are distributed.
+// observe reports the current key distribution to the observer.
 func (p *participant) observe(ctx context.Context) {
 	share, unlisted := p.pool.collect()
 	participants := p.state.Load().Participants
@@ -258,8 +259,8 @@ func (p *participant) observe(ctx context.Context) {
 		share.Listed = len(p.list.keys)
 	}
 	if len(participants) > 0 {
-		// The pool's count is newer than this participant's report, and a participant that leaves has
-		// no report.
+		// Use the pool's own count. It is more recent than this participant's report, and a participant
+		// that is leaving has no report.
 		owned := share.Owned - unlisted
 		for _, other := range participants {
 			if other.ID != p.id {
@@ -274,8 +275,9 @@ func (p *participant) observe(ctx context.Context) {
 	p.Observe(ctx, share)
 }
 
-// ready returns why the process cannot take keys, or nil. A list that fails after its first success
-// is no reason: the last list counts, and the failure would make every replica unready at once.
+// ready returns an error if the process cannot take keys. List failures after the first success are
+// ignored, because the last list stays in effect and the failure would make every replica unready at
+// once.
 func (p *participant) ready() error {
 	if p.active.Err() != nil {
 		return errors.New("this process is handing off its keys")
@@ -292,12 +294,12 @@ func (p *participant) ready() error {
 	return p.pool.broken()
 }
 
-// handOver ends the participation, and waits until the others have asked for all keys. It gives up
-// when no participant is left, or when no key has been asked for during a third of the TTL.
-func (p *participant) handOver(ctx context.Context) {
+// handOff deregisters the participant and waits until other participants have requested all of its
+// keys. It gives up if no participants remain, or if no key is requested for a third of the TTL.
+func (p *participant) handOff(ctx context.Context) {
 	p.pool.leave()
 	if p.sent == 0 {
-		return // it has never been a participant
+		return // never registered as a participant
 	}
 	defer p.awaiting.Wait()
 	leaving, cancel := context.WithCancel(context.WithoutCancel(ctx))
@@ -327,8 +329,8 @@ func (p *participant) handOver(ctx context.Context) {
 	}
 }
 
-// drain stops all tasks and waits for them. It goes on observing meanwhile, because a function that
-// does not return must show in the log and the metrics.
+// drain stops all tasks and waits for them. It keeps calling the observer in the meantime, so that a
+// function that does not return shows up in the log and the metrics.
 func (p *participant) drain(ctx context.Context) {
 	p.state.Store(&GroupState{Err: errNotRunning})
 	drained := make(chan struct{})

@@ -15,26 +15,27 @@ import (
 )
 
 var (
-	firstSeed = flag.Uint64("seed", 1, "the seed of the first world; 0: a random one")
-	seeds     = flag.Uint64("seeds", 0, "the number of worlds; 0: 200, or 40 with -short")
+	firstSeed = flag.Uint64("seed", 1, "the seed of the first simulation; 0: a random one")
+	seeds     = flag.Uint64("seeds", 0, "the number of simulations; 0: 200, or 40 with -short")
 )
 
-// A world has up to maxEvents random events. Then the processes get settleTime, and are watched for
-// calmTime. All that is over before the first refusal ends, which moves a key again.
+// A simulation has up to maxEvents random events. The processes then get settleTime to converge, and are
+// observed for calmTime. All of this finishes before the first refusal expires, which would move a
+// key again.
 const (
 	maxEvents    = 8
-	longestPause = 12 * time.Second // before an event
+	longestPause = 12 * time.Second // the longest pause before an event
 	settleTime   = 2 * time.Minute
 	calmTime     = time.Minute
 )
 
-// At all times, a process serves only keys that it holds, keeps to its limit, and gives up no key
-// during a call of Do. Whatever has happened before, in a calm time each key is served for which a
-// process has room, Unowned is true, and no key that is served moves.
+// At all times, a process serves only keys that it holds, stays within its limit, and gives up no key
+// during a call to Do. In a calm period, regardless of earlier events, every key for which some process
+// has room is served, Unowned is accurate, and no served key moves.
 //
 // A seed fixes the events and the ids of the participants. It does not fix the order of goroutines
-// and the jitter, so a world that has failed may need several runs to fail again.
-func TestRandomWorlds(t *testing.T) {
+// and the jitter, so a simulation that has failed may need several runs to fail again.
+func TestRandomSimulations(t *testing.T) {
 	first, count := *firstSeed, *seeds
 	if first == 0 {
 		first = rand.Uint64N(1e12)
@@ -48,9 +49,9 @@ func TestRandomWorlds(t *testing.T) {
 	failures := 0
 	for seed := first; seed < first+count && failures < 3; seed++ {
 		cryptotest.SetGlobalRandom(t, seed)
-		var w *world
+		var w *simulation
 		synctest.Test(t, func(*testing.T) {
-			w = newWorld(seed)
+			w = newSimulation(seed)
 			w.run()
 		})
 		if len(w.violations) > 0 {
@@ -59,26 +60,26 @@ func TestRandomWorlds(t *testing.T) {
 				w.violations[0], strings.Join(w.log, "\n"), seed)
 		}
 	}
-	t.Logf("%d worlds from seed %d", count, first)
+	t.Logf("%d simulations from seed %d", count, first)
 }
 
-// world is a list of keys, the processes that share them, and their lock service.
-type world struct {
-	*service // its mu also guards the fields of the world that change
+// simulation is a list of keys, the processes that share them, and their lock service.
+type simulation struct {
+	*service // its mu also guards the simulation's mutable fields
 	random   *rand.Rand
 	began    time.Time
 	running  sync.WaitGroup
-	ended    chan struct{} // closed when the functions that hang may return
+	ended    chan struct{} // closed to let hung functions return
 
-	// These fields are the settings of new processes.
-	maxKeys     int // 0: no limit
+	// These fields are the settings for new processes.
+	maxKeys     int // 0 means no limit
 	mixedLimits bool
-	someOld     bool // some processes report as released versions do
+	someOld     bool // some processes send reports in the format of released versions
 	warmUp      time.Duration
 
 	processes []*process
 	keys      []string
-	added     int             // how many keys have ever been listed
+	added     int             // total number of keys ever listed
 	poisoned  map[string]bool // the keys that fail in every process
 	changed   chan struct{}   // closed and replaced after each event
 	calm      bool
@@ -87,9 +88,9 @@ type world struct {
 	violations []string
 }
 
-func newWorld(seed uint64) *world {
+func newSimulation(seed uint64) *simulation {
 	r := rand.New(rand.NewPCG(seed, 0))
-	return &world{
+	return &simulation{
 		service:     newService(),
 		random:      r,
 		began:       time.Now(),
@@ -97,7 +98,7 @@ func newWorld(seed uint64) *world {
 		maxKeys:     r.IntN(7),
 		mixedLimits: r.IntN(3) == 0,
 		someOld:     r.IntN(4) == 0,
-		warmUp:      pick(r, []time.Duration{0, 0, 30 * time.Second, time.Hour}), // 0 is the default
+		warmUp:      pick(r, []time.Duration{0, 0, 30 * time.Second, time.Hour}), // 0 selects the default
 		poisoned:    make(map[string]bool),
 		changed:     make(chan struct{}),
 	}
@@ -105,8 +106,8 @@ func newWorld(seed uint64) *world {
 
 func pick[T any](r *rand.Rand, from []T) T { return from[r.IntN(len(from))] }
 
-// run plays the world to its end. It holds mu except while it sleeps.
-func (w *world) run() {
+// run runs the simulation to completion. It holds mu except while sleeping.
+func (w *simulation) run() {
 	w.mu.Lock()
 	for range 3 + w.random.IntN(12) {
 		w.addKeyLocked()
@@ -130,11 +131,11 @@ func (w *world) run() {
 		p.leave()
 	}
 	w.running.Wait()
-	time.Sleep(ttl) // until the keys of lost leases have expired
+	time.Sleep(ttl) // let the keys of lost leases expire
 }
 
-// eventLocked lets one random thing happen to a process, and to a key that it holds if it has any.
-func (w *world) eventLocked() {
+// eventLocked applies one random event to a random process, and to one of its keys if it holds any.
+func (w *simulation) eventLocked() {
 	live := w.liveLocked()
 	p, key := pick(w.random, live), pick(w.random, w.keys)
 	held := slices.DeleteFunc(p.client.heldLocked(), func(key string) bool { return !slices.Contains(w.keys, key) })
@@ -195,10 +196,10 @@ func (w *world) eventLocked() {
 	}
 }
 
-// events has the more likely events twice.
+// events lists the possible events. The more likely ones appear twice.
 var events = strings.Fields("join join leave crash add replace remove lose do do fail fail poison break break repair")
 
-func (w *world) joinLocked() {
+func (w *simulation) joinLocked() {
 	maxKeys := w.maxKeys
 	if w.mixedLimits {
 		maxKeys = w.random.IntN(7)
@@ -206,20 +207,21 @@ func (w *world) joinLocked() {
 	w.startLocked(maxKeys, w.someOld && w.random.IntN(2) == 0)
 }
 
-func (w *world) addKeyLocked() (key string) {
+func (w *simulation) addKeyLocked() (key string) {
 	w.added++
 	key = fmt.Sprint("k", w.added)
 	w.keys = append(w.keys, key)
 	return key
 }
 
-func (w *world) liveLocked() []*process {
+func (w *simulation) liveLocked() []*process {
 	return slices.DeleteFunc(slices.Clone(w.processes), func(p *process) bool { return p.gone })
 }
 
-// watchLocked checks the promises of a calm time. A key that fails is locked and unlocked for each
-// try, and the others learn of that a moment later. So a problem counts if it shows in most looks.
-func (w *world) watchLocked() {
+// watchLocked checks the steady-state guarantees. A failing key is locked and unlocked on each
+// attempt, and other processes learn of this with a delay, so a problem counts only if it appears in
+// most samples.
+func (w *simulation) watchLocked() {
 	const looks = 12
 	seen := make(map[string]int)
 	w.calm = true
@@ -240,8 +242,9 @@ func (w *world) watchLocked() {
 	}
 }
 
-// unservedLocked names the keys that are not served although a process with room could serve them.
-func (w *world) unservedLocked() (problems []string) {
+// unservedLocked reports the keys that are not being served even though a process with spare capacity
+// could serve them.
+func (w *simulation) unservedLocked() (problems []string) {
 	for _, key := range w.keys {
 		holder := w.holderLocked(key)
 		for _, p := range w.liveLocked() {
@@ -257,9 +260,9 @@ func (w *world) unservedLocked() (problems []string) {
 	return problems
 }
 
-// miscountedLocked names the processes whose Unowned is wrong. A key may count or not if it is stuck
-// in a process that leaves, because that process sends no reports.
-func (w *world) miscountedLocked() (problems []string) {
+// miscountedLocked reports the processes whose Unowned count is wrong. A key that is stuck in a
+// departing process may or may not be counted, because that process sends no reports.
+func (w *simulation) miscountedLocked() (problems []string) {
 	free, leftBehind := 0, 0
 	for _, key := range w.keys {
 		if holder := w.holderLocked(key); holder == nil {
@@ -276,8 +279,8 @@ func (w *world) miscountedLocked() (problems []string) {
 	return problems
 }
 
-// holderLocked returns the process for which the service keeps a key, or nil.
-func (w *world) holderLocked(key string) *process {
+// holderLocked returns the process that holds key in the service, or nil.
+func (w *simulation) holderLocked(key string) *process {
 	for _, p := range w.processes {
 		if l := w.holders[key]; l != nil && l.client == p.client {
 			return p
@@ -286,21 +289,21 @@ func (w *world) holderLocked(key string) *process {
 	return nil
 }
 
-// unlocked calls wait without mu, which must be held.
-func (w *world) unlocked(wait func()) {
+// unlocked releases mu while it calls wait. The caller must hold mu.
+func (w *simulation) unlocked(wait func()) {
 	w.mu.Unlock()
 	defer w.mu.Lock()
 	wait()
 }
 
-func (w *world) sleepLocked(d time.Duration) { w.unlocked(func() { time.Sleep(d) }) }
+func (w *simulation) sleepLocked(d time.Duration) { w.unlocked(func() { time.Sleep(d) }) }
 
-func (w *world) logLocked(format string, args ...any) {
+func (w *simulation) logLocked(format string, args ...any) {
 	at := time.Since(w.began).Round(time.Millisecond)
 	w.log = append(w.log, fmt.Sprintf("%10v  %s", at, fmt.Sprintf(format, args...)))
 }
 
-func (w *world) violateLocked(format string, args ...any) {
+func (w *simulation) violateLocked(format string, args ...any) {
 	w.violations = append(w.violations, fmt.Sprintf(format, args...))
 	w.logLocked("WRONG: "+format, args...)
 }

@@ -4,17 +4,19 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
-// rateLimiter lets its callers go on at a limited rate. It is safe for concurrent use.
+// rateLimiter limits the rate at which its callers proceed. It is safe for concurrent use.
 type rateLimiter struct {
 	mu       sync.Mutex
-	interval time.Duration // guarded by mu; between two callers, on average
-	next     time.Time     // guarded by mu; when the next caller is due
+	interval time.Duration // guarded by mu; average time between callers
+	next     time.Time     // guarded by mu; when the next caller may proceed
 }
 
-// burstWindow is how long before its due time a caller may go on. The requests of one burst fit
-// into one batch to each node, which is cheaper than a round trip for each caller.
+// burstWindow is how far ahead of schedule a caller may proceed. The requests in a burst fit into one
+// batch per node, which is cheaper than one round trip per caller.
 const burstWindow = 20 * time.Millisecond
 
 func (r *rateLimiter) setInterval(interval time.Duration) {
@@ -23,7 +25,7 @@ func (r *rateLimiter) setInterval(interval time.Duration) {
 	r.interval = interval
 }
 
-// wait returns when the caller is due. It reports false if ctx has ended.
+// wait blocks until the caller may proceed. It returns false if ctx is done.
 func (r *rateLimiter) wait(ctx context.Context) bool {
 	r.mu.Lock()
 	now := time.Now()
@@ -33,5 +35,5 @@ func (r *rateLimiter) wait(ctx context.Context) bool {
 	if early < burstWindow {
 		return ctx.Err() == nil
 	}
-	return sleep(ctx, early)
+	return timing.Sleep(ctx, early)
 }

@@ -18,13 +18,13 @@ const (
 
 var errLost = errors.New("lost")
 
-// service is a lock service that never fails. It stands for the nodes, so that a world costs
-// milliseconds, and whatever goes wrong is a fault of this package.
+// service is a lock service that never fails. It stands in for the nodes, so that a simulation runs in
+// milliseconds and any failure must be a bug in this package.
 type service struct {
 	mu         sync.Mutex // guards the fields below, and those of all clients and leases
 	holders    map[string]*lease
 	waiters    map[string][]*waiter // in order of arrival
-	heartbeats map[string]heartbeat // by the id of the participant
+	heartbeats map[string]heartbeat // by participant ID
 }
 
 type heartbeat struct {
@@ -34,7 +34,7 @@ type heartbeat struct {
 
 type waiter struct {
 	client  *client
-	granted chan *lease // has room for one
+	granted chan *lease // capacity 1
 }
 
 func newService() *service {
@@ -52,7 +52,7 @@ func (s *service) grantLocked(c *client, key string) *lease {
 	return l
 }
 
-// freeLocked passes the key of a lease to the first waiter, unless the lease no longer has the key.
+// freeLocked passes a lease's key to the first waiter, unless the lease no longer holds the key.
 func (s *service) freeLocked(l *lease) {
 	if s.holders[l.key] != l {
 		return
@@ -64,7 +64,8 @@ func (s *service) freeLocked(l *lease) {
 	}
 }
 
-// notifyLocked tells the holder of a key that somebody waits, if the holder has asked for that.
+// notifyLocked notifies a key's holder that another process is waiting, if the holder has called
+// Wanted.
 func (s *service) notifyLocked(key string) {
 	if l := s.holders[key]; l != nil && l.listens && !l.notified && len(s.waiters[key]) > 0 {
 		l.notified = true
@@ -75,9 +76,9 @@ func (s *service) notifyLocked(key string) {
 // client is one process's connection to a service. It implements [Locks].
 type client struct {
 	*service
-	cutOff bool // for good
-	// countsUnlisted makes the reports those of a released version, in which Owned includes the keys
-	// that have left the list.
+	cutOff bool // permanently disconnected
+	// countsUnlisted emulates the reports of released versions, in which Owned includes keys that were
+	// removed from the list.
 	countsUnlisted bool
 }
 
@@ -144,7 +145,7 @@ func (c *client) Free(_ context.Context, keys []string) []string {
 	return slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return c.cutOff || c.holders[key] != nil })
 }
 
-// heldLocked returns the keys that the service keeps for the client, sorted.
+// heldLocked returns the keys that the client holds, sorted.
 func (c *client) heldLocked() (keys []string) {
 	for key, l := range c.holders {
 		if l.client == c {
@@ -155,7 +156,8 @@ func (c *client) heldLocked() (keys []string) {
 	return keys
 }
 
-// cutOffLocked ends the client's leases and waits. Its keys expire later.
+// cutOffLocked disconnects the client, which loses its leases and its places in the wait queues. Its
+// keys expire later.
 func (c *client) cutOffLocked() {
 	c.cutOff = true
 	for key, waiters := range c.waiters {
@@ -205,7 +207,7 @@ func (l *lease) Release() {
 	}
 }
 
-// loseLocked ends the lease. Unless it is released, its key stays taken until it expires.
+// loseLocked marks the lease as lost. Unless it is released, its key stays locked until it expires.
 func (l *lease) loseLocked() {
 	l.end(errLost)
 	time.AfterFunc(ttl*2/3, func() {

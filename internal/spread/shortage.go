@@ -2,16 +2,16 @@ package spread
 
 import "time"
 
-// shortage logs that keys stay without an owner while this process is at its limit. A program
-// without metrics has no other way to learn that the limits of all processes are too low.
+// shortage logs a warning when keys remain unowned while this process is at its limit. For a program
+// without metrics, this is the only sign that the processes' combined limits are too low.
 type shortage struct {
 	since    time.Time // when the shortage began; zero if there is none
-	logged   int       // the number of keys in the last warning; 0 once all keys have had an owner
+	logged   int       // number of keys in the last warning; reset once every key has an owner
 	loggedAt time.Time
 }
 
 // log warns when a shortage has lasted for a TTL, which is longer than keys need to move. It warns
-// again when the number of keys has grown, but at most once in a remindInterval.
+// again when the number of keys has grown, but at most once per remindInterval.
 func (s *shortage) log(cfg *Config, share Share, now time.Time) {
 	if share.Unowned == 0 && s.logged > 0 {
 		s.logged = 0

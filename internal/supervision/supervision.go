@@ -13,31 +13,31 @@ import (
 )
 
 var (
-	// Enable makes a *redlock.Locker extend its leases as policy says. It also keeps the locker's
-	// Spreaders from logging how List and Serve fare, which a supervisor reports in its own terms.
-	// Enable must be called before the locker is used.
+	// Enable makes a *redlock.Locker renew its leases according to policy. It also stops the locker's
+	// Spreaders from logging the results of List and Serve, which a supervisor reports in its own
+	// terms. Enable must be called before the locker is used.
 	Enable func(locker any, policy protocol.RenewPolicy)
 
-	// ExtendErr returns why a *redlock.Lease is not being extended: the nodes that have not answered
-	// the current extend within NodeTimeout, or else the error of the last extend. It returns nil
-	// if that extend has succeeded. ExtendErr does not ask the nodes.
+	// ExtendErr returns the reason that a *redlock.Lease is not being renewed: the nodes that have not
+	// replied to the current renewal within NodeTimeout, or else the error from the last renewal. It
+	// returns nil if that renewal succeeded. ExtendErr does not contact the nodes.
 	ExtendErr func(lease any) error
 
-	// TimeToStop returns for how long from now the nodes' answers prove that no other client gets the
-	// key of a *redlock.Lease that is lost: it was freed by force, or the nodes have forgotten it and
-	// are in their restart wait. The result is 0 without such proof. It holds only until the lease
-	// would have ended, which the caller has to know. An operator can end a restart wait, so the caller
-	// asks again for as long as it uses the time.
+	// TimeToStop returns how much longer the nodes' replies guarantee that no other client can acquire
+	// the key of a lost *redlock.Lease. This is the case after a forced unlock, or if the nodes have
+	// lost the key and are in their restart wait. Without such a guarantee, the result is 0. The
+	// guarantee holds only until the lease would have expired, which the caller must track. An operator
+	// can cut a restart wait short, so the caller must keep polling while it relies on the result.
 	//
-	// A lease is lost as soon as too many nodes have refused an extend for any reason. If only some
-	// of these refusals are proof, TimeToStop waits for the other replies, but no longer than wait.
+	// A lease is lost as soon as too many nodes have refused a renewal for any reason. If only some of
+	// those refusals provide a guarantee, TimeToStop waits up to wait for the other replies.
 	TimeToStop func(lease any, wait time.Duration) time.Duration
 
-	// ForcedErr returns an error that names the operator, if a *redlock.Lease has time to stop because
-	// of redlock unlock --force. Otherwise it returns nil.
+	// ForcedErr returns an error that names the operator, if a *redlock.Lease has a grace period
+	// because of redlock unlock --force. Otherwise it returns nil.
 	ForcedErr func(lease any) error
 
-	// CloseWithin closes a *redlock.Locker, and waits for the nodes for at most limit. It is for a
+	// CloseWithin closes a *redlock.Locker, waiting at most limit for the nodes. It is meant for a
 	// process that has already waited for them in Unlock.
 	CloseWithin func(locker any, limit time.Duration) error
 )

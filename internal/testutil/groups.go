@@ -18,7 +18,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// The settings of every [Groups].
+// Settings shared by every [Groups].
 const (
 	GroupTTL  = 5 * time.Second  // MaxTTL, and the TTL of each lease
 	GroupWait = GroupTTL * 6 / 5 // the restart wait
@@ -88,7 +88,7 @@ func (g *Groups) Add(addr string, replicas int) *memory.Group {
 }
 
 // Options returns the options for connecting to each node. If pinned is not nil, the first node's
-// address leads to that server even after a failover.
+// address points to that server even after a failover.
 func (g *Groups) Options(pinned *memory.Node) (all []*redis.Options) {
 	dial := func(ctx context.Context, network, addr string) (net.Conn, error) {
 		if pinned != nil && addr == g.Addrs[0] {
@@ -105,7 +105,7 @@ func (g *Groups) Options(pinned *memory.Node) (all []*redis.Options) {
 // Locker returns a locker with cfg and a TTL of GroupTTL.
 func (g *Groups) Locker(cfg redlock.Config) *redlock.Locker { return g.LockerAt(nil, cfg) }
 
-// LockerAt is like Locker, but always reaches the first node at the server pinned.
+// LockerAt is like Locker, but always connects to the pinned server for the first node.
 func (g *Groups) LockerAt(pinned *memory.Node, cfg redlock.Config) *redlock.Locker {
 	cfg.MaxTTL, cfg.TTL = GroupTTL, GroupTTL
 	return Locker(g, cfg, g.Options(pinned)...)

@@ -8,8 +8,8 @@ import (
 	"unicode/utf16"
 )
 
-// Decode converts a text that begins with a byte-order mark of UTF-16 to UTF-8, and keeps the mark.
-// Other texts stay as they are. whole is false if the text has half a character.
+// Decode converts text that starts with a UTF-16 byte-order mark to UTF-8, keeping the mark. Any
+// other text is returned unchanged. whole is false if the text contains an incomplete character.
 func Decode(raw []byte) (text string, whole bool) {
 	var order binary.ByteOrder
 	switch {
@@ -21,7 +21,7 @@ func Decode(raw []byte) (text string, whole bool) {
 		return string(raw), true
 	}
 	units := make([]uint16, len(raw)/2)
-	_, _ = binary.Decode(raw, order, units) // there is enough
+	_, _ = binary.Decode(raw, order, units) // cannot fail: raw is long enough
 	runes := utf16.Decode(units)
 	return string(runes), len(raw)%2 == 0 && slices.Equal(utf16.Encode(runes), units)
 }

@@ -29,14 +29,14 @@ import (
 // patient gives nodes time to answer on a busy machine.
 var patient = redlock.Config{NodeTimeout: time.Minute}
 
-// issuer signs certificates by itself, and counts them.
+// issuer signs certificates locally, and counts them.
 type issuer struct{ issued atomic.Int32 }
 
 func (i *issuer) IssuerKey() string { return "test" }
 
 func (i *issuer) Issue(_ context.Context, csr *x509.CertificateRequest) (*certmagic.IssuedCertificate, error) {
 	i.issued.Add(1)
-	time.Sleep(100 * time.Millisecond) // so that the others come meanwhile
+	time.Sleep(100 * time.Millisecond) // let the other hosts arrive
 	_, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return nil, err
@@ -69,8 +69,8 @@ func TestOneHostObtains(t *testing.T) {
 	}
 }
 
-// TryLock says whether another host has the lock, and Unlock frees it. A caller who has lost it
-// does not unlock that of the next caller on the same host.
+// TryLock reports whether another host holds the lock, and Unlock releases it. A caller that has lost
+// the lock does not release the next caller's lock on the same host.
 func TestTryLock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := redlocktest.Start(t, 3)
@@ -99,7 +99,7 @@ func TestTryLock(t *testing.T) {
 	})
 }
 
-// Before certmagic tries again, a host that has lost its lock waits for it anew.
+// Before certmagic tries again, a host that has lost its lock waits for it again.
 func TestRenewLockLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := redlocktest.Start(t, 3)
@@ -139,7 +139,7 @@ type database struct {
 	Password string
 }
 
-// No way to log a Storage shows the fields of the storage that it wraps.
+// Logging a Storage never reveals the fields of the storage that it wraps.
 func TestLogsHaveNoPassword(t *testing.T) {
 	secret := database{Password: "sesame"}
 	for want, wrapped := range map[string]certmagic.Storage{

@@ -16,7 +16,7 @@ func ExampleNewScript() {
 	server := miniredis.NewMiniRedis()
 	_ = server.Start()
 	defer server.Close()
-	client := redis.NewClient(&redis.Options{Addr: server.Addr()}) // no node of the lock
+	client := redis.NewClient(&redis.Options{Addr: server.Addr()}) // must not be one of the lock's nodes
 	defer client.Close()
 	ctx := context.Background()
 
@@ -27,14 +27,14 @@ func ExampleNewScript() {
 	balance, err := deposit.Run(ctx, client, fence, []string{"account/7"}, 100).Int64()
 	fmt.Println(balance, err)
 
-	err = deposit.Run(ctx, client, fence-1, []string{"account/7"}, 100).Err() // by an earlier holder
+	err = deposit.Run(ctx, client, fence-1, []string{"account/7"}, 100).Err() // a write from an earlier holder
 	fmt.Println(errors.Is(err, fencing.ErrStale))
 	// Output:
 	// 100 <nil>
 	// true
 }
 
-// The row that is written has a column for the fence.
+// The row being updated stores the fencing token in a column.
 func ExampleWritten() {
 	deposit := func(ctx context.Context, db *sql.DB, fence uint64, id string, amount int64) error {
 		return fencing.Written(db.ExecContext(ctx,
@@ -43,8 +43,8 @@ func ExampleWritten() {
 	_ = deposit
 }
 
-// A holder that writes many rows raises the lock's own row first, which then stays locked. MySQL
-// needs other statements: see docs/fences.md.
+// A holder that writes many rows first updates the token in a dedicated row for the lock. That row
+// stays locked until the transaction commits. MySQL needs different statements; see docs/fences.md.
 func ExampleWritten_transaction() {
 	fenced := func(ctx context.Context, db *sql.DB, key string, fence uint64, write func(tx *sql.Tx) error) error {
 		tx, err := db.BeginTx(ctx, nil)
@@ -65,7 +65,8 @@ func ExampleWritten_transaction() {
 	_ = fenced
 }
 
-// A reader notes its fence in the row that it reads, and writers compare theirs with both columns.
+// A reader records its fencing token in the row that it reads, and writers compare their tokens with
+// both columns.
 func ExampleRead() {
 	balanceOf := func(ctx context.Context, db *sql.DB, fence uint64, id string) (balance int64, err error) {
 		err = fencing.Read(db.QueryRowContext(ctx, `UPDATE accounts SET read_fence = GREATEST(read_fence, $1)

@@ -22,7 +22,7 @@ import (
 
 func TestMain(m *testing.M) { inherited.Reset(); m.Run() }
 
-// servers runs a test on a Redis in memory, and on a real one if this machine has it.
+// servers runs a test against an in-memory Redis, and against a real one if it is installed.
 func servers(t *testing.T, test func(t *testing.T, client *redis.Client)) {
 	t.Run("in memory", func(t *testing.T) {
 		client := redis.NewClient(&redis.Options{Addr: miniredis.RunT(t).Addr()})
@@ -34,7 +34,7 @@ func servers(t *testing.T, test func(t *testing.T, client *redis.Client)) {
 	})
 }
 
-// start starts a real Redis.
+// start starts a real Redis server.
 func start(t *testing.T, args ...string) *redis.Client {
 	dir := t.TempDir()
 	socket := filepath.Join(dir, "redis")
@@ -56,11 +56,11 @@ func start(t *testing.T, args ...string) *redis.Client {
 	return client
 }
 
-// Redis Cluster hashes what stands between the first { and the next }, if that is not empty, and
-// else the whole key. Where no key of a fence can be in the same slot, the error says what to do. A
-// single server takes every key.
+// Redis Cluster hashes the text between the first { and the next }, or the whole key if that text is
+// empty. If the fencing token's key cannot be placed in the same slot, the error says what to do. A
+// single server accepts any key.
 func TestScriptInCluster(t *testing.T) {
-	bus, err := net.Listen("tcp", "127.0.0.1:0") // for a port that is free
+	bus, err := net.Listen("tcp", "127.0.0.1:0") // to find a free port
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -94,11 +94,11 @@ func TestScriptInCluster(t *testing.T) {
 	}
 }
 
-// A script writes for the same fence as often as its holder likes, and for larger ones; for a
-// smaller one it writes nothing.
+// A script accepts repeated writes with the same fencing token, and writes with larger ones. It writes
+// nothing for a smaller token.
 func TestScriptRefusesSmallerFences(t *testing.T) {
 	deposit := fencing.NewScript(`return redis.call('INCRBY', KEYS[1], ARGV[1])`)
-	const large = 1<<53 - 1 // the last number that Lua holds exactly
+	const large = 1<<53 - 1 // the largest integer that Lua represents exactly
 	servers(t, func(t *testing.T, client *redis.Client) {
 		for i, c := range []struct {
 			fence uint64
@@ -116,8 +116,8 @@ func TestScriptRefusesSmallerFences(t *testing.T) {
 	})
 }
 
-// The caller's script has its own KEYS and ARGV, and its reply and its error are those of Run. Keys
-// with and without a hash tag work.
+// The caller's script gets its own KEYS and ARGV, and Run returns its reply and error. Keys work with
+// and without a hash tag.
 func TestScriptIsTheCallersOwn(t *testing.T) {
 	servers(t, func(t *testing.T, client *redis.Client) {
 		for source, want := range map[string]string{
@@ -141,7 +141,7 @@ func TestScriptIsTheCallersOwn(t *testing.T) {
 	})
 }
 
-// A statement that has changed no row was stale, and the errors of the driver are kept.
+// A statement that changed no rows is reported as stale, and driver errors are preserved.
 func TestWritten(t *testing.T) {
 	down := errors.New("no connection")
 	for name, c := range map[string]struct{ got, want error }{
@@ -158,10 +158,10 @@ func TestWritten(t *testing.T) {
 	}
 }
 
-// A read is refused below the fence of a write, whatever other readers have. A write is refused up
-// to the fence of a read.
+// A read is rejected if its token is below that of an earlier write, regardless of other readers'
+// tokens. A write is rejected if its token is at most that of an earlier read.
 func TestReadersAndWriters(t *testing.T) {
-	for _, base := range []uint64{0, 3591778160616448} { // made up, and as large as real fences are
+	for _, base := range []uint64{0, 3591778160616448} { // arbitrary, but as large as real tokens
 		readAndWrite(t, base)
 	}
 }
@@ -200,7 +200,7 @@ func readAndWrite(t *testing.T, base uint64) {
 	})
 }
 
-// A statement that has returned no row was stale, and other errors are kept.
+// A statement that returned no rows is reported as stale, and other errors are preserved.
 func TestRead(t *testing.T) {
 	for scanned, want := range map[error]error{nil: nil, sql.ErrNoRows: fencing.ErrStale, sql.ErrConnDone: sql.ErrConnDone} {
 		if got := fencing.Read(scanned); got != want {

@@ -15,7 +15,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/gocronlock"
 )
 
-// dial returns a locker on a new node in memory. A service calls redlock.Dial with its nodes.
+// dial returns a locker on a new in-memory node. A real service would call redlock.Dial with its nodes'
+// addresses.
 func dial() *redlock.Locker {
 	node, err := miniredis.Run()
 	if err != nil {
@@ -58,7 +59,7 @@ func ExampleNewLocker() {
 	// Output: reporting
 }
 
-// The same for github.com/robfig/cron, which needs no more than a JobWrapper.
+// The same with github.com/robfig/cron, which needs only a JobWrapper.
 func Example_robfigCron() {
 	locker := dial()
 	defer locker.Close()
@@ -68,7 +69,7 @@ func Example_robfigCron() {
 		return func(job cron.Job) cron.Job {
 			return cron.FuncJob(func() {
 				err := locker.Once(context.Background(), "cron/"+name, atLeast, func(context.Context) error { job.Run(); return nil })
-				if err != nil && !errors.Is(err, redlock.ErrHeld) { // ErrHeld: another process took it
+				if err != nil && !errors.Is(err, redlock.ErrHeld) { // ErrHeld means that another process got the job
 					log.Print(err)
 				}
 			})

@@ -14,7 +14,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/otelredlock"
 )
 
-// Record a span for every call that locks. Without options, Observer uses the global providers.
+// Record a span for every locking call. Without options, Observer uses the global providers.
 func ExampleObserver() {
 	server, err := miniredis.Run()
 	if err != nil {
@@ -26,7 +26,7 @@ func ExampleObserver() {
 
 	locker, err := redlock.Dial([]string{server.Addr()}, redlock.Config{
 		Observer:    otelredlock.Observer(otelredlock.WithTracerProvider(provider)),
-		NodeTimeout: time.Minute, // for a busy machine
+		NodeTimeout: time.Minute, // tolerate slow test machines
 	})
 	if err != nil {
 		log.Fatal(err)

@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// observed is nodes in memory and what was measured of locks on them.
+// observed holds in-memory nodes and the telemetry recorded for their locks.
 type observed struct {
 	*redlocktest.Nodes
 	t       *testing.T
@@ -67,7 +67,7 @@ func (o *observed) lock(l *redlock.Locker, key string) *redlock.Lease {
 // collect returns the instruments, and the value of each counter and the count of each histogram,
 // by a name such as "redlock.lease.hold lost".
 func (o *observed) collect() ([]metricdata.Metrics, map[string]int64) {
-	time.Sleep(50 * time.Millisecond) // for answers that come after the decision
+	time.Sleep(50 * time.Millisecond) // wait for replies that arrive after the decision
 	var all metricdata.ResourceMetrics
 	if err := o.metrics.Collect(o.t.Context(), &all); err != nil || len(all.ScopeMetrics) != 1 {
 		o.t.Fatalf("got %v and %d scopes, want one", err, len(all.ScopeMetrics))
@@ -108,12 +108,12 @@ func eachPoint(m metricdata.Metrics, do func(set attribute.Set, value int64)) {
 	}
 }
 
-// Calls, leases and nodes are counted by what became of them.
+// Calls, leases and node replies are counted by outcome.
 func TestMetrics(t *testing.T) {
 	observe(t, func(t *testing.T, o *observed) {
 		l, other := o.Locker(o.cfg), o.Locker(o.cfg)
 		first := o.lock(l, "k")
-		for range 2 { // they get the lease one after the other
+		for range 2 { // they acquire the lease in sequence
 			go func() { _ = o.lock(l, "k").Unlock(t.Context()) }()
 		}
 		_, _ = other.TryLock(t.Context(), "k")
@@ -126,7 +126,7 @@ func TestMetrics(t *testing.T) {
 		}
 		_ = first.Unlock(t.Context())
 		o.lock(l, "lost")
-		time.Sleep(5 * time.Second) // for an extend
+		time.Sleep(redlock.DefaultTTL / 10) // for one renewal
 		o.Disconnect(0, 1)
 		time.Sleep(20 * time.Second)
 		_, _ = other.TryLock(t.Context(), "k")
@@ -196,7 +196,7 @@ func (o *observed) expect(want map[string]int64) {
 	}
 }
 
-// Readers have an attribute of their own, and writers are measured as without readers.
+// Readers have their own attribute, and the metrics for writers are unchanged.
 func TestReaders(t *testing.T) {
 	observe(t, func(t *testing.T, o *observed) {
 		l := o.Locker(o.cfg)
@@ -227,7 +227,7 @@ func TestReaders(t *testing.T) {
 	})
 }
 
-// The keys of Spread are counted while they fail, have no owner, move and are lost.
+// Spread's keys are counted as they fail, go unowned, move and are lost.
 func TestSpread(t *testing.T) {
 	observe(t, func(t *testing.T, o *observed) {
 		var repaired, succeeded atomic.Bool
@@ -286,7 +286,8 @@ func TestSpread(t *testing.T) {
 	})
 }
 
-// A span is a child of the caller's, lasts as long as the call, and says why that waited or failed.
+// A span is a child of the caller's span, covers the whole call, and records why the call waited or
+// failed.
 func TestSpans(t *testing.T) {
 	observe(t, func(t *testing.T, o *observed) {
 		l, other := o.Locker(o.cfg), o.Locker(o.cfg)
@@ -294,7 +295,7 @@ func TestSpans(t *testing.T) {
 		ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 		defer cancel()
 		o.lock(other, "secret/1")
-		holder := fmt.Sprintf("(pid %d)", os.Getpid()) // the end of its name
+		holder := fmt.Sprintf("(pid %d)", os.Getpid()) // the suffix of its name
 		_, _ = l.TryLock(ctx, "secret/1")
 		_, _ = l.Lock(ctx, "secret/1")
 		spans := o.spans.Ended()
@@ -305,7 +306,7 @@ func TestSpans(t *testing.T) {
 			status string
 		}{
 			{"redlock.lock", 0, 0, ""},
-			{"redlock.try_lock", 0, 0, ""}, // a refusal is no failure
+			{"redlock.try_lock", 0, 0, ""}, // a refusal is not a failure
 			{"redlock.lock", 3 * time.Second, 1, `redlock: lock "…": context deadline exceeded, held by another owner (need 2 of 3; node-`},
 		} {
 			s := spans[i]
@@ -326,7 +327,8 @@ func TestSpans(t *testing.T) {
 	})
 }
 
-// Only spans name a key, and only when the service wants that. Its attributes are everywhere.
+// Only spans include the key, and only if the service opts in. The service's own attributes appear
+// everywhere.
 func TestOptions(t *testing.T) {
 	observe(t, func(t *testing.T, o *observed) {
 		_ = o.lock(o.Locker(o.cfg), "secret/1").Unlock(t.Context())

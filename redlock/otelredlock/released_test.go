@@ -57,7 +57,7 @@ func TestReleasedNames(t *testing.T) {
 		have[name] = true
 		for _, kv := range set {
 			value := kv.Value.String()
-			if kv.Key == "redlock.error" { // a text for people
+			if kv.Key == "redlock.error" { // a human-readable message
 				value = "…"
 			}
 			have[fmt.Sprintf("%s, %s=%s", name, kv.Key, value)] = true

@@ -15,7 +15,7 @@ import (
 
 // Two processes compete for a key while one of three nodes is down.
 func Example() {
-	t := &exampleT{} // In a test, use its *testing.T.
+	t := &exampleT{} // In a real test, use the test's *testing.T.
 	defer t.finish()
 
 	nodes := redlocktest.Start(t, 3)

@@ -45,7 +45,7 @@ func TestNewNodesGrantAtOnce(t *testing.T) {
 	}
 }
 
-// Locking survives each fault of a minority, fails by that of a majority, and recovers after Heal.
+// Locking survives each fault on a minority, fails when it affects a majority, and recovers after Heal.
 func TestFaults(t *testing.T) {
 	for name, fault := range map[string]func(n *redlocktest.Nodes, nodes ...int){
 		"Disconnect":  (*redlocktest.Nodes).Disconnect,
@@ -71,7 +71,7 @@ func TestFaults(t *testing.T) {
 	}
 }
 
-// Nodes that forgot grant nothing before every lock is over that they could have forgotten.
+// Nodes that have lost their data grant nothing until every lock that they may have lost has expired.
 func TestForget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := redlocktest.Start(t, 3)
@@ -96,7 +96,7 @@ func TestCutOffHolderStops(t *testing.T) {
 		done := make(chan error, 1)
 		go func() {
 			done <- first.Do(t.Context(), "orders/42", func(ctx context.Context, lease *redlock.Lease) error {
-				<-ctx.Done() // work that takes long
+				<-ctx.Done() // long-running work
 				return context.Cause(ctx)
 			})
 		}()

@@ -23,7 +23,8 @@ import (
 // patient gives nodes time to answer on a busy machine.
 var patient = redlock.Config{NodeTimeout: time.Minute}
 
-// A client whose connection hangs resumes its upload on another host, which has what is stored.
+// A client whose connection hangs resumes its upload on another host, which sees the data stored so
+// far.
 func TestSecondUploadTakesOver(t *testing.T) {
 	nodes, dir := redlocktest.Start(t, 3), t.TempDir()
 	host := func() string {
@@ -91,8 +92,8 @@ func TestSecondUploadTakesOver(t *testing.T) {
 	<-ended
 }
 
-// A request whose lease is lost ends although its client hangs. With Middleware, its status is one
-// after which clients resume.
+// A request whose lease is lost is aborted even if its client hangs. With Middleware, it gets a status
+// that makes clients resume.
 func TestLostLease(t *testing.T) {
 	for want, wrap := range map[string]func(http.Handler) http.Handler{
 		"400 Bad Request: ERR_UPLOAD_INTERRUPTED": func(h http.Handler) http.Handler { return h },
@@ -137,7 +138,7 @@ func TestLostLease(t *testing.T) {
 	}
 }
 
-// The promises that tusd's own test of its memorylocker checks.
+// The guarantees that tusd's own memorylocker test checks.
 func TestAsMemoryLocker(t *testing.T) {
 	nodes := redlocktest.Start(t, 3)
 	newLock := func() handler.Lock {
@@ -148,8 +149,8 @@ func TestAsMemoryLocker(t *testing.T) {
 		return l
 	}
 	never := func() { t.Error("asked to unlock while nobody waits") }
-	// The second one gives up when the first is asked. That takes two seconds if it begins to wait
-	// before the first one listens.
+	// The second locker gives up once the first is asked to release. That takes two seconds if it
+	// starts waiting before the first is listening.
 	ctx, asked := context.WithTimeout(t.Context(), time.Minute)
 	defer asked()
 	first, second := newLock(), newLock()

@@ -8,81 +8,85 @@ import (
 	"sync"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+
 	"github.com/quorumlock/quorumlock/clock"
 	"github.com/quorumlock/quorumlock/internal/access"
-	"github.com/redis/go-redis/v9"
 )
 
-// This file decides when a node's transport reads the node's info, and passes the info to the [Peer].
+// This file decides when a node's transport reads the node's info, and passes the info to the [Membership].
 
-// InfoInterval is how long a node's info may be used before it is read again with the next
+// InfoInterval is how long a node's info stays valid. After that, it is reread along with the next
 // requests.
 const InfoInterval = time.Second
 
-// Peer is a node's link to the membership of its locker. It receives what the node's sender
-// observes, and publishes the node's [VotingStatus]. Only the sender's goroutine calls it.
-type Peer interface {
-	// InfoArgs returns the arguments of the script that reads the info: the settings of the
-	// deployment, and what the node has to store now.
+// Membership connects a node to its locker's membership tracking. It receives the observations of the
+// node's sender, and publishes the node's [VotingStatus]. It is called only from the sender's
+// goroutine.
+type Membership interface {
+	// InfoArgs returns the arguments for the info script: the deployment's settings, and any update
+	// that the node must store.
 	InfoArgs() (Settings, Update)
-	// ReceiveInfo takes the node's info. sent is when the request for the info was sent.
+	// ReceiveInfo records the node's info, which was requested at sent.
 	ReceiveInfo(info Info, sent clock.Instant)
-	// InfoUnchanged records that a recheck, sent at sent, has found the last info still true.
+	// InfoUnchanged records that a recheck issued at sent confirmed the last info.
 	InfoUnchanged(sent clock.Instant)
-	// VerifyServer checks what the info alone does not show, before the server gets requests. It
-	// follows ReceiveInfo, unless the info came in a batch with other requests. It may use the
-	// connection that the info came by, and may wait for other nodes.
+	// VerifyServer performs the checks that need more than the info, before any requests are sent to
+	// the server. It is called after ReceiveInfo, unless the info arrived in a batch with other
+	// requests. It may use the connection on which the info was read, and may wait for other nodes.
 	VerifyServer(ctx context.Context, connection redis.Cmdable, info Info)
-	// AwaitVotingStatus waits until it is known which nodes may vote. It reports whether this node
-	// has to store something before it may vote.
+	// AwaitVotingStatus waits until it is known which nodes may vote. It reports whether this node must
+	// store an update before it may vote.
 	AwaitVotingStatus() (toStore bool)
 	// RecordFailure records that the node has failed to return its info, or to reply to a request.
 	RecordFailure()
-	// RecordClockStep records that the node's clock has moved against this machine's clock, at some
+	// RecordClockStep records that the node's clock stepped relative to this machine's clock, at some
 	// time after since.
 	RecordClockStep(step Span, since clock.Instant)
-	// NextAddress makes the next connection go to another address of the node, if it has one. It
-	// reports whether that may help.
+	// NextAddress switches the next connection to another of the node's addresses, if there is one. It
+	// reports whether reconnecting may help.
 	NextAddress() bool
 }
 
-// infoReader is the state of reading the info. It belongs to a [transport].
+// infoReader holds a [transport]'s state for reading the node's info.
 type infoReader struct {
 	last      Info          // the last result of the script
 	at        clock.Instant // when the info was last read or rechecked
-	stale     bool          // the info must be read again, as when the meta key has changed
+	stale     bool          // the info must be reread, for example because the meta key changed
 	busy      bool          // the info is being read, so a new connection need not read it
-	viaClient bool          // scripts may not call INFO, so the client calls it
-	// isRoutine says that the script has succeeded on this connection, and no request has failed since.
+	viaClient bool          // scripts are not allowed to call INFO, so the client calls it directly
+	// isRoutine reports whether the script has succeeded on this connection, and no request has failed
+	// since.
 	isRoutine bool
-	// recheckFailed says that the last recheck has not matched, and the script has not run since.
+	// recheckFailed reports whether the last recheck found a mismatch and the script has not run since.
 	recheckFailed bool
-	// recheckIsBroken says that a recheck has failed on this server process although nothing had changed.
+	// recheckIsBroken reports whether a recheck has failed on this server process even though nothing
+	// had changed.
 	recheckIsBroken bool
 
-	forLocks  bool          // the batch under way takes or keeps a lock
-	sendsName bool          // the script under way stores the name of this process
-	namedAt   clock.Instant // when the node was last given that name; zero if it may have lost it
+	forLocks  bool          // the current batch acquires or renews a lock
+	sendsName bool          // the script in flight stores this process's name
+	namedAt   clock.Instant // when the name was last stored; zero if the node may have lost it
 
-	serverID string              // of the server that answered last
-	clocks   map[string]*reading // by server id: the last clock readings of the node's other servers
+	serverID string              // ID of the server that replied last
+	clocks   map[string]*reading // last clock readings of the node's other servers, by server ID
 }
 
-// askInterval is the shortest time between two requests of [Node.AskInfo].
+// askInterval is the minimum time between requests sent by [Node.AskInfo].
 const askInterval = InfoInterval / 4
 
-// infoLimiter is the rate limiter of [Node.AskInfo].
+// infoLimiter rate-limits [Node.AskInfo].
 type infoLimiter struct {
 	mu      sync.Mutex
 	next    time.Time // guarded by mu; when the next request may be sent
-	delayed bool      // guarded by mu; a timer will send it then
+	delayed bool      // guarded by mu; a timer is set to send the request at next
 }
 
-// AskInfo makes the sender read the node's info again: at once, or within askInterval. It does not
-// block.
+// AskInfo makes the sender reread the node's info, either immediately or within askInterval. It does
+// not block.
 //
-// The reply of one node can make a client ask the other nodes, and their replies can have the same
-// effect. The rate limit keeps a node in trouble from becoming a load on the healthy ones.
+// One node's reply can prompt a client to query the other nodes, and their replies can do the same.
+// The rate limit keeps an unhealthy node from adding load to the healthy ones.
 func (n *Node) AskInfo() {
 	l := &n.asking
 	l.mu.Lock()
@@ -109,9 +113,13 @@ func (n *Node) askInfoLocked() {
 	n.Send(Ping())
 }
 
-// onConnect reads the node's info on a new connection, before anything else is sent there.
-func (t *transport) onConnect(ctx context.Context, conn *redis.Conn) error {
+// prepareConnection reads the node's info on a new connection, before anything else is sent on it.
+func (t *transport) prepareConnection(ctx context.Context, conn *redis.Conn) error {
 	t.reader.isRoutine = false
+	// The server may have restarted. On a slow link, there is no time to learn that from NOSCRIPT.
+	if t.age() > t.cfg.Timeout/4 {
+		clear(t.loaded)
+	}
 	if t.cfg.Plain || t.reader.busy {
 		t.node.openedAt.Store(int64(clock.Now().Mono()))
 		return nil
@@ -123,15 +131,17 @@ func (t *transport) onConnect(ctx context.Context, conn *redis.Conn) error {
 type infoCheck uint8
 
 const (
-	noCheck   infoCheck = iota // the info is recent
+	noCheck   infoCheck = iota // the info is up to date
 	byRecheck                  // see recheck.go
 	byScript
 )
 
-// checkInfo makes sure that the node's voting status is recent enough for the next requests. It returns
-// what their pipeline still has to do for that. checkInfo reads the info before the requests if
-//   - it is not known, or the node has something to store, or could not store its last verdict;
-//   - it is old, and the node either did not grant or forbids INFO in scripts.
+// checkInfo ensures that the node's voting status is fresh enough for the next requests, and returns
+// the check that their pipeline must still perform. It reads the info in a separate round trip first
+// if:
+//
+//   - the info is unknown, or the node has an update to store or could not store its last verdict; or
+//   - the info is old, and the node was not granting locks or does not allow INFO in scripts.
 func (t *transport) checkInfo() (due infoCheck, failed *Error) {
 	r, s := &t.reader, t.node.VotingStatus()
 	needsScript := t.node.infoAsked.Swap(false) || t.nameIsDue()
@@ -153,19 +163,20 @@ func (t *transport) checkInfo() (due infoCheck, failed *Error) {
 	}
 	r.busy = true
 	err := t.refreshInfo(t.node.ctx, t.client)
-	// The node stores the update now, because a process that tries only once has no next request.
-	if err == nil && t.node.peer.AwaitVotingStatus() {
+	// Store the update now, because a process that makes only one attempt will not send another
+	// request.
+	if err == nil && t.node.membership.AwaitVotingStatus() {
 		err = t.refreshInfo(t.node.ctx, t.client)
 	}
 	r.busy = false
 	if err != nil {
 		failed = Explain(err, t.cfg.Timeout)
-		if !failed.Unavailable { // sendBatch records an outage, if a new connection does not help
-			t.node.peer.RecordFailure()
+		if !failed.Unavailable { // sendBatch records the outage if reconnecting does not help.
+			t.node.membership.RecordFailure()
 		}
 		return noCheck, failed
 	}
-	if t.node.VotingStatus().IsWrongServer() && t.node.peer.NextAddress() {
+	if t.node.VotingStatus().IsWrongServer() && t.node.membership.NextAddress() {
 		HangUp(t.node.ctx, t.client)
 		HangUp(t.node.ctx, t.node.client)
 	}
@@ -173,15 +184,11 @@ func (t *transport) checkInfo() (due infoCheck, failed *Error) {
 	return noCheck, nil
 }
 
-// refreshInfo reads the node's info in a round trip of its own.
+// refreshInfo reads the node's info in a separate round trip.
 func (t *transport) refreshInfo(ctx context.Context, client redis.Cmdable) error {
 	t.sentAt = clock.Now()
 	settings, update := t.infoArgs()
 	info, err := readInfo(ctx, client, settings, update, t.reader.viaClient)
-	isNewServer := err == nil && info.Run != t.reader.last.Run
-	if isNewServer && clock.Now().Sub(t.sentAt) > t.cfg.Timeout/2 {
-		clear(t.loaded) // On a distant node, a grant has no time for a second round trip after NOSCRIPT.
-	}
 	t.loaded[&infoScript] = !redis.HasErrorPrefix(err, "NOSCRIPT")
 	if err != nil {
 		t.reader.isRoutine = false
@@ -189,8 +196,8 @@ func (t *transport) refreshInfo(ctx context.Context, client redis.Cmdable) error
 	}
 	t.wait.answered = true
 	t.receiveInfo(info)
-	t.node.openedAt.Store(math.MaxInt64) // not open yet: VerifyServer may take round trips
-	t.node.peer.VerifyServer(ctx, client, info)
+	t.node.openedAt.Store(math.MaxInt64) // not ready yet; VerifyServer may need more round trips
+	t.node.membership.VerifyServer(ctx, client, info)
 	t.node.openedAt.Store(int64(clock.Now().Mono()))
 	return nil
 }
@@ -199,7 +206,7 @@ func (t *transport) refreshInfo(ctx context.Context, client redis.Cmdable) error
 // the name for at least twice MaxTTL plus 30 s, so the name outlives every lock of the process.
 const nameRefresh = 20 * time.Second
 
-// nameIsDue reports whether the node needs this process's name for the batch under way. An idle process
+// nameIsDue reports whether the node needs this process's name for the current batch. An idle process
 // lets its name expire, so that it writes nothing.
 func (t *transport) nameIsDue() bool {
 	r := &t.reader
@@ -207,10 +214,10 @@ func (t *transport) nameIsDue() bool {
 	return t.cfg.Name != "" && r.forLocks && isOld
 }
 
-// infoArgs returns the arguments of the script that reads the info.
+// infoArgs returns the arguments for the info script.
 func (t *transport) infoArgs() (Settings, Update) {
 	r := &t.reader
-	settings, update := t.node.peer.InfoArgs()
+	settings, update := t.node.membership.InfoArgs()
 	update.Process, update.isRoutine, update.upload = t.cfg.Process, r.isRoutine, !t.loaded[&infoScript]
 	isFirst := r.last.Meta == ""
 	if r.sendsName = r.forLocks || isFirst; r.sendsName {
@@ -219,15 +226,16 @@ func (t *transport) infoArgs() (Settings, Update) {
 	return settings, update
 }
 
-// mostClocks is how many other servers a node remembers the clocks of.
+// mostClocks is the maximum number of other servers whose clock readings a node remembers.
 const mostClocks = 16
 
-// receiveInfo records the node's info, and passes it to the peer.
+// receiveInfo records the node's info, and passes it to the membership.
 func (t *transport) receiveInfo(info Info) {
 	r, sent := &t.reader, t.sentAt
-	// The node's address may lead to several servers in turn. Each clock is compared only with the
-	// last reading of the same server, or a change of servers would look like a clock step. After a
-	// failover the node has the same id on another machine, so the run id tells the servers apart.
+	// The node's address may point to different servers over time. Compare each clock only with the
+	// last reading from the same server, or a change of server would look like a clock step. After a
+	// failover the node keeps its ID on a different machine, so use the run ID to tell the servers
+	// apart.
 	server := info.ID
 	wasPromoted := !strings.HasPrefix(info.History, "-/")
 	mayFailOver := info.Settings.Replicas > 0 || wasPromoted
@@ -256,11 +264,11 @@ func (t *transport) receiveInfo(info Info) {
 	r.stale, r.isRoutine = false, !info.Unstored
 	r.viaClient = info.viaClient
 	r.serverID = server
-	t.node.peer.ReceiveInfo(info, sent)
+	t.node.membership.ReceiveInfo(info, sent)
 }
 
-// HangUp closes the connection of a client of [Connect], which then opens a new one.
+// HangUp closes the connection of a client returned by [Connect], forcing it to reconnect.
 func HangUp(ctx context.Context, client *redis.Client) {
 	_ = client.Do(ctx, "QUIT")
-	_ = client.Ping(ctx) // notices that the connection is closed
+	_ = client.Ping(ctx) // makes the client notice that the connection is closed
 }

@@ -1,0 +1,102 @@
+package members
+
+import (
+	"context"
+	"sync/atomic"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/redis/go-redis/v9"
+)
+
+// adapter connects one node to its [Group]. It forwards the observations of the node's request queue
+// to the Group, and tells the queue what the node must store. It implements [node.Membership].
+type adapter struct {
+	group      *Group
+	node       *node.Node
+	index      int
+	addr       string
+	addrOffset atomic.Int64 // number of addresses that reached the wrong server; see [adapter.NextAddress]
+
+	// These fields are used only by the node's request queue goroutine.
+	refreshedFor string        // the last run ID that triggered [Group.refreshOthers]
+	explainedBy  clock.Instant // detection time of the pause that explained the last clock step
+}
+
+// newAdapter creates the node described by o. It does not connect yet.
+func (g *Group) newAdapter(index int, o *redis.Options) *adapter {
+	p := &adapter{group: g, index: index, addr: node.Addr(o)}
+	own := *o
+	own.Dialer = p.dialer(o)
+	p.node = node.New(index, &own, node.Config{
+		Timeout:    g.cfg.Timeout,
+		MaxWait:    g.cfg.MaxWait,
+		Plain:      g.cfg.Plain,
+		Logger:     g.cfg.Logger,
+		Process:    g.cfg.Process,
+		Name:       g.cfg.Name,
+		Listener:   g.cfg.Listener,
+		Lag:        g.cfg.Lag,
+		Background: &g.background,
+	}, p)
+	return p
+}
+
+// InfoArgs returns the settings and update that the next info request must store on the node. If an
+// update is pending, InfoArgs reevaluates it first, because the replies that justified it may be
+// stale. The other nodes may have a newer configuration by now, and an empty node must not be given
+// an older one.
+func (p *adapter) InfoArgs() (node.Settings, node.Update) {
+	if p.node.VotingStatus().Update != (node.Update{}) {
+		p.group.reconcile(func() {})
+	}
+	return p.group.Members.Load().storedOn(p.index), p.node.VotingStatus().Update
+}
+
+func (p *adapter) ReceiveInfo(info node.Info, sent clock.Instant) {
+	p.group.setInfo(p, parse(info), sent)
+}
+
+func (p *adapter) InfoUnchanged(sent clock.Instant) {
+	g := p.group
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if o := &g.observed[p.index]; g.hasAdapter(p) && sent.Mono() > o.askedAt.Mono() {
+		o.askedAt, g.answeredAt = sent, sent
+	}
+}
+
+func (p *adapter) RecordFailure() { p.group.recordFailure(p.index) }
+
+// VerifyServer performs two checks that need more than the node's info: whether a newly started
+// node's durable mark is void (see [unsaved]), and whether the address routes to a single server.
+func (p *adapter) VerifyServer(ctx context.Context, connection redis.Cmdable, info node.Info) {
+	g := p.group
+	skipsRestartWait := info.Durable && info.Uptime < node.RestartWait(info.Settings.MaxTTL)
+	if skipsRestartWait && info.Run != p.refreshedFor {
+		g.refreshOthers()
+		p.refreshedFor = info.Run
+	}
+	g.mu.Lock()
+	single := g.observed[p.index].isSingleServer()
+	g.mu.Unlock()
+	if !single {
+		g.recordAddressCheck(p.index, g.checkAddress(ctx, p.node.Client().Options(), connection, parse(info)))
+	}
+}
+
+// AwaitVotingStatus blocks until it is known which nodes may vote, and reports whether this node must
+// store an update first. Only a locker's first grants wait here. This adds no latency, because they
+// need replies from the same nodes anyway.
+func (p *adapter) AwaitVotingStatus() (toStore bool) {
+	g := p.group
+	if p.node.VotingStatus().Excluded == node.ErrListChanged { // The node is no longer a member.
+		return false
+	}
+	g.await(g.cfg.Timeout, func() bool { return g.votingKnown })
+	status := p.node.VotingStatus()
+	u := status.Update
+	lacksConf := u.Nodes != "" && status.ConfNumber == 0
+	mustStore := u.Settings || u.Unsaved != "" || lacksConf
+	return mustStore && !status.IsWrongServer()
+}

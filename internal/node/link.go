@@ -1,0 +1,177 @@
+package node
+
+import (
+	"context"
+	"math"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/clock"
+)
+
+// link is the sender's end of a node's connection: a go-redis client whose one connection comes from
+// the [connector]. It waits for overdue replies, and reports to the connector how each batch went.
+//
+// A node that does not reply within the timeout is down for new locks. The link nevertheless
+// continues to wait, because a holder can still use a late reply (R9).
+//
+// Only the sender's goroutine may use a link. go-redis dials on a goroutine of its own, so the
+// fields that a dial uses are atomic.
+type link struct {
+	node *Node
+	// onConnect runs on each new connection, before any other command.
+	onConnect func(context.Context, *redis.Conn) error
+	// onLate is called from inside a blocked read as soon as the timeout has elapsed.
+	onLate func()
+
+	client      *redis.Client
+	credentials *credentialWatcher // nil unless the client has streaming credentials
+	usedAt      clock.Instant      // when the last batch began
+	wait        replyWait
+
+	winner      atomic.Pointer[dialed] // a candidate that answered first, until the next dial takes it
+	dials       atomic.Int64           // how many connections the link has asked for
+	dialedAt    atomic.Int64           // monotonic time at which the dial of the open connection began
+	routineDial atomic.Bool            // the next connection is not counted in [Node.moves]
+	backToBack  atomic.Bool            // the current batch closely follows the previous one
+}
+
+// replyWait is the state of one try of a batch.
+type replyWait struct {
+	overdueAt time.Time // when a reply becomes overdue, if that is before the timeout
+	replicas  int       // how many replicas the batch awaits for longer than new locks would
+	answered  bool      // the server has replied
+	overdue   bool      // a reply was overdue
+	late      bool      // a reply has exceeded the timeout
+	abandoned bool      // a candidate answered first, so the batch gave up its connection
+}
+
+// reconnect closes the connection. The next command opens another one.
+func (l *link) reconnect() {
+	if l.client != nil {
+		l.close()
+	}
+	var options *redis.Options
+	options, l.credentials = watchCredentials(l.node.options)
+	l.client = connect(l.node.ctx, options, l.node.cfg.Timeout, hooks{
+		dial: l.dial, connected: l.onConnect, isBackToBack: l.backToBack.Load,
+		overdueAt: &l.wait.overdueAt, overdue: l.readOverdue, writeLarge: l.writeLarge,
+	})
+}
+
+func (l *link) close() {
+	_ = l.client.Close()
+	if winner := l.winner.Swap(nil); winner != nil {
+		_ = winner.Close()
+	}
+}
+
+// dial is the client's dialer. The connector sets its own time limits.
+func (l *link) dial(context.Context, string, string) (net.Conn, error) {
+	l.node.openedAt.Store(math.MaxInt64)
+	l.dials.Add(1)
+	if !l.routineDial.Swap(false) {
+		l.node.moves.Add(1)
+	}
+	next := l.winner.Swap(nil)
+	if next == nil {
+		opened, err := l.node.connector.connect()
+		if err != nil {
+			return nil, err
+		}
+		next = &opened
+	}
+	l.dialedAt.Store(int64(next.began))
+	return next.Conn, nil
+}
+
+// age returns how long ago the dial of the open connection began.
+func (l *link) age() time.Duration { return clock.Now().Mono() - time.Duration(l.dialedAt.Load()) }
+
+const (
+	// idleTime is how long a connection must be idle before we suspect that a gateway has dropped it.
+	idleTime = time.Second
+	// backToBackTime is how soon after the start of one batch the next batch may skip checking
+	// whether the server has closed the socket.
+	backToBackTime = 5 * time.Millisecond
+)
+
+// beginBatch prepares to wait for the replies to a batch that begins now. If the connection has
+// been idle or the timeout is long, a reply becomes overdue after half the timeout, provided that the
+// other half is enough to replace the connection.
+func (l *link) beginBatch(now clock.Instant) {
+	n, sinceLast := l.node, now.Sub(l.usedAt)
+	l.backToBack.Store(sinceLast < backToBackTime)
+	l.usedAt, l.wait = now, replyWait{}
+	replacing := (2*openingTrips + 3) * time.Duration(n.clock.minRTT.Load())
+	canReplaceInTime := n.clock.last.Load() != nil && replacing < n.cfg.Timeout
+	if isEarly := sinceLast >= idleTime || n.cfg.Timeout/2 >= longestUnit; isEarly && canReplaceInTime && n.Down() == nil {
+		l.wait.overdueAt = time.Now().Add(n.cfg.Timeout / 2)
+	}
+}
+
+// endTry tells the connector how the node has responded to a batch. outage is the batch's result.
+func (l *link) endTry(outage *Error) {
+	c := &l.node.connector
+	switch hasAnswered := l.wait.answered || (outage != nil && IsServerError(outage)); {
+	case outage != nil && outage.Code == Unconfirmed:
+		c.record(unconfirmed, 0)
+	case hasAnswered && !l.wait.overdue:
+		c.record(answered, 0)
+	case outage != nil && (outage.Code == HungUp || clock.Now().Sub(l.usedAt) >= l.node.cfg.MaxWait):
+		// A request that waits on a new connection detects the end of a stall immediately.
+		c.record(broken, 0)
+	case hasAnswered && outage == nil:
+		c.record(waited, clock.Now().Sub(l.usedAt))
+	}
+}
+
+// readOverdue reads an overdue reply. deadline is when the timeout elapses. go-redis calls it
+// through [conn.Read], on the sender's goroutine.
+func (l *link) readOverdue(c net.Conn, p []byte, deadline time.Time) (int, error) {
+	l.wait.overdue = true
+	return l.transferSlowly(func() (int, error) { return c.Read(p) }, c.SetReadDeadline, deadline, rival{conn: c})
+}
+
+// writeLarge writes the part of a pipeline that does not fit in the socket buffer. Such a write
+// blocks on a slow node, just as a read does. The timeout must not interrupt it, because a TLS
+// connection is unusable after a write times out. go-redis calls writeLarge through [conn.Write],
+// on the sender's goroutine.
+func (l *link) writeLarge(c net.Conn, p []byte, deadline time.Time) (int, error) {
+	return l.transferSlowly(func() (int, error) { return c.Write(p) }, c.SetWriteDeadline, deadline, rival{conn: c, headStart: time.Until(deadline)})
+}
+
+// transferSlowly runs a read or write that may outlast the timeout, which elapses at deadline.
+// Candidates race it. It fails with a timeout error once no holder can use the reply, or if a
+// candidate answers first.
+func (l *link) transferSlowly(transfer func() (int, error), setDeadline func(time.Time) error, deadline time.Time, r rival) (count int, err error) {
+	cfg := &l.node.cfg
+	_ = setDeadline(deadline.Add(max(0, cfg.MaxWait-cfg.Timeout)))
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		count, err = transfer()
+	}()
+	r.replicas = l.wait.replicas
+	// A node that was merely busy answers on both connections at about the same time.
+	endRace := l.node.connector.race(r, func() { _ = setDeadline(time.Now().Add(lateRead)) })
+	timeout := time.NewTimer(time.Until(deadline))
+	defer timeout.Stop()
+	select {
+	case <-done:
+	case <-timeout.C:
+		l.wait.late = true
+		l.onLate()
+		<-done
+	}
+	if winner := endRace(); winner.Conn != nil && err == nil {
+		_ = winner.Close()
+	} else if winner.Conn != nil {
+		l.wait.abandoned = true
+		l.winner.Store(&winner)
+	}
+	return count, err
+}

@@ -1,0 +1,139 @@
+package node
+
+import (
+	"math"
+	"time"
+)
+
+// This file decides when a process may open its next connection to a node. It does no I/O, and all
+// times are monotonic. The scenarios in testdata/schedule show the rules at work.
+//
+// A TLS handshake costs Redis as much as dozens of locks, and Redis performs it even if the client
+// has given up. When a stall ends, the server works through all pending handshakes while renewals
+// wait behind them. So attempts that cost the server nothing are repeated quickly, and those that
+// leave a handshake pending are repeated rarely.
+
+// result is the last thing that a process has learned about its connections to a node.
+type result uint8
+
+const (
+	// answered means that the node replied in time. A prompt refusal is a reply too.
+	answered result = iota
+	// broken means that the connection is gone.
+	broken
+	// dialing means that an attempt is in progress.
+	dialing
+	// waited means that the node took a known time to reply or to accept a connection. That time is 0
+	// if an attempt never reached the server.
+	waited
+	// stalled means that an attempt timed out, and may have left a handshake pending.
+	stalled
+	// unconfirmed means that too few replicas confirm the server's writes. It may be a former master,
+	// but more often a replica is down, which can last for hours.
+	unconfirmed
+)
+
+// history is what has happened since a node last replied in time. The zero history allows an attempt
+// at any time.
+type history struct {
+	last      result
+	at, took  time.Duration // when the last result was recorded, and for waited, how long it took
+	since     time.Duration // when the first other result followed a timely reply
+	attempt   time.Duration // when the last attempt began
+	jitter    float64       // scales the delay after that attempt
+	overtakes int           // how often a candidate has answered first
+}
+
+// record adds a result to the history.
+func (h *history) record(now time.Duration, r result, took time.Duration) {
+	if h.last == answered {
+		h.since = now
+	}
+	if r == answered {
+		h.overtakes = 0
+	}
+	h.last, h.at, h.took = r, now, took
+}
+
+// begin records the start of an attempt. random is in [0, 1). A stalled server counts as stalled
+// until an attempt shows otherwise.
+func (h *history) begin(now time.Duration, random float64) {
+	h.attempt, h.jitter = now, 0.75+random/2
+	if h.last != stalled {
+		h.record(now, dialing, 0)
+	}
+}
+
+// situation is the rest of the input to [history.nextDial].
+type situation struct {
+	state state
+	// unit is the node timeout, up to longestUnit. All delays are multiples of it.
+	unit time.Duration
+	// opening is how long the last successful dial took.
+	opening time.Duration
+	// trip is the shortest round trip to the node.
+	trip time.Duration
+	// reconnect is how long reconnecting would take, judging by the last dial and the last reply.
+	reconnect time.Duration
+	// deadline is when the first holder that waits for the node stops waiting, or 0 if none does.
+	deadline time.Duration
+}
+
+// longestUnit keeps a raised NodeTimeout from slowing down the recovery from an outage.
+const longestUnit = 500 * time.Millisecond
+
+// reconnectTrips is the most round trips that it takes to reconnect and renew a lease.
+const reconnectTrips = 6
+
+// nextDial returns when the next attempt is due. In state silent, that attempt replaces the
+// current candidate.
+func (h history) nextDial(s situation) time.Duration {
+	// after returns the end of a delay that began with the last attempt.
+	after := func(delay, shortest, longest time.Duration) time.Duration {
+		return h.attempt + time.Duration(h.jitter*float64(min(max(delay, shortest*s.unit), longest*s.unit)))
+	}
+	failing := h.attempt - h.since
+	earliest, due := h.attempt+s.unit/2, time.Duration(0)
+	switch h.last {
+	case dialing:
+		due = h.attempt + openingTrips*(s.unit+s.opening) + s.unit
+	case waited:
+		// Reconnecting is pointless unless the next reply takes much longer than the last one.
+		earliest = max(earliest, h.at+min(h.took, 16*s.unit))
+		due = max(after(0, 2, 2), h.at+min(2*h.took, 32*s.unit))
+	case stalled:
+		due = after(failing, 2, 32)
+		if s.state == silent { // The open connection or dial will show when the stall ends.
+			due = after(failing, 16, 32)
+		}
+	case unconfirmed:
+		if s.deadline == 0 { // Look with every probe for as long as a failover takes, and then back off.
+			due = h.attempt + min(max(failing-16*s.unit, 0), 16*s.unit)
+		}
+	}
+	due = min(due, max(earliest, s.lastChance(h.attempt)))
+	// A proxy, or a server with paused writes, answers every candidate first even though its scripts
+	// are merely slow. Each connection therefore gets twice as long as the one before it.
+	if s.state == silent && h.overtakes > 0 {
+		earliest = h.attempt + s.unit<<min(h.overtakes, 6)
+	}
+	if s.state == silent {
+		due = max(due, earliest)
+	}
+	return due
+}
+
+// lastChance returns the first time after the given one at which the waiting holder needs an attempt,
+// however costly. A holder has two such chances. They come as late as possible, so that they follow
+// any outage that the lease should survive, and assume that the path is as fast as it has ever been. If
+// it was last so slow that both would be too late, there is a third one before them.
+func (s situation) lastChance(after time.Duration) time.Duration {
+	fastest := reconnectTrips * s.trip
+	first, second := 2*s.unit+fastest, s.unit/2+fastest
+	for _, lead := range [...]time.Duration{max(first, s.unit/2+s.reconnect), first, second} {
+		if chance := s.deadline - lead; s.deadline != 0 && chance > after {
+			return chance
+		}
+	}
+	return math.MaxInt64
+}

@@ -1,0 +1,63 @@
+package timing
+
+import (
+	"sync"
+	"time"
+)
+
+const (
+	// punctual is how late a timer may fire in a process that has enough CPU.
+	punctual = 50 * time.Millisecond
+	// lagMemory is how long a stall is remembered after it has ended.
+	lagMemory = 2 * time.Second
+)
+
+// Lag measures how long this process has been stalled, from the lateness of a periodic timer. It
+// detects a shortage of CPU, throttling by a cgroup and SIGSTOP alike. All times are monotonic. The
+// zero Lag is ready for use, and is safe for concurrent use.
+type Lag struct {
+	mu     sync.Mutex    // guards the fields below
+	due    time.Duration // when the timer should fire; 0 if it is not running
+	total  time.Duration // the timer's total delay during the last stall
+	lateAt time.Duration // when the timer last fired late
+}
+
+// Expect records that the timer is due at the given time.
+func (l *Lag) Expect(due time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.due = due
+}
+
+// Fired records that the timer has fired.
+func (l *Lag) Fired(now time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.isLateLocked(now) {
+		l.total, l.lateAt = l.recentLocked(now), now
+	}
+	l.due = 0
+}
+
+// Recent returns the length of the stall that is in progress or has just ended, or 0 if there is none.
+// l may be nil.
+func (l *Lag) Recent(now time.Duration) time.Duration {
+	if l == nil {
+		return 0
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.recentLocked(now)
+}
+
+func (l *Lag) isLateLocked(now time.Duration) bool { return l.due != 0 && now-l.due > punctual }
+
+func (l *Lag) recentLocked(now time.Duration) (lag time.Duration) {
+	if l.isLateLocked(now) {
+		lag, now = now-l.due, l.due
+	}
+	if now-l.lateAt < lagMemory {
+		lag += l.total
+	}
+	return lag
+}

@@ -10,8 +10,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// useWithout makes a ticket for an hour, and uses it while one node is away, as redlock lock and
-// redlock unlock do.
+// useWithout creates a one-hour ticket and uses it while one node is down, as redlock lock and redlock
+// unlock do.
 func (all servers) useWithout(t *testing.T, away byte) (ticket string) {
 	t.Helper()
 	l := all.locker(t, "abc", redlock.Config{})
@@ -26,8 +26,8 @@ func (all servers) useWithout(t *testing.T, away byte) (ticket string) {
 	return ticket
 }
 
-// A used ticket is on one node of three, and no node loses data. The commands that are to delete
-// it must not make it work again.
+// A used ticket remains on one of three nodes, and no node loses data. The commands that are meant to
+// delete it must not revive it.
 func TestCommandsReviveNoTicket(t *testing.T) {
 	for name, then := range map[string]func(*testing.T, servers) (nodes string, more []string){
 		"two nodes restart with their data": func(t *testing.T, all servers) (string, []string) {
@@ -68,8 +68,8 @@ func TestCommandsReviveNoTicket(t *testing.T) {
 	}
 }
 
-// One node has missed that a ticket was extended, and another one has lost its data. The new ticket
-// still works, because it names the old one. So neither of them is over.
+// One node missed a ticket's extension, and another has lost its data. The new ticket still works
+// because it refers to the old one, so neither is over.
 func TestDoctorLeavesATicketThatWorks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := start(t, "abc")

@@ -16,7 +16,8 @@ import (
 )
 
 // Two services start on seven new nodes at about the same time, one of them with only four of the
-// addresses. Whatever the order in which the nodes see them, both get the key, one after the other.
+// addresses. Regardless of the order in which they reach the nodes, both acquire the key, one at a
+// time.
 func TestTwoAddressListsOnNewNodes(t *testing.T) {
 	for seed := range uint64(24) {
 		if seed > 2 && testing.Short() {
@@ -37,7 +38,7 @@ func TestTwoAddressListsOnNewNodes(t *testing.T) {
 						link.Slow(time.Duration(1+random.IntN(20))*time.Millisecond, 0)
 						o.Dialer = all[o.Addr[0]].Dialer(link)
 					}
-					// A third of the services start while the other one's restart wait ends.
+					// A third of the services start just as the other one's restart wait expires.
 					delay := time.Duration(random.IntN(100)+2300*(random.IntN(3)/2)) * time.Millisecond
 					services.Go(func() {
 						time.Sleep(delay)

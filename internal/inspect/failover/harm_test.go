@@ -20,7 +20,7 @@ import (
 
 // This file tests what a planned failover does to the other programs on the same servers.
 
-// cast names the servers of a world by their role in the next failover.
+// cast identifies the servers by their roles in the next failover.
 type cast struct {
 	old, next, replica *testbed.Server
 	leader             *testbed.Server
@@ -37,8 +37,9 @@ func (w *world) cast() cast {
 	return c
 }
 
-// askingClient asks a Sentinel for each new connection, and keeps that connection until it fails.
-// That is what the guidelines for Sentinel clients describe. It does not subscribe to +switch-master.
+// askingClient queries a Sentinel for the master on each new connection, and keeps that connection
+// until it fails. That is what the guidelines for Sentinel clients describe. It does not subscribe to
+// +switch-master.
 func (w *world) askingClient(sentinels []*testbed.Server) *redis.Client {
 	admin := w.group.Server("")
 	c := redis.NewClient(&redis.Options{
@@ -92,7 +93,7 @@ func (w *world) stall(d time.Duration, servers ...*testbed.Server) {
 	}
 }
 
-// needsHarm skips a test that takes too long for every run.
+// needsHarm skips a test that is too slow to run by default.
 func needsHarm(t *testing.T) {
 	if *harm == 0 {
 		t.Skip("it needs -harm")
@@ -276,12 +277,12 @@ func (w *world) slowLink(addr string, rate int) int {
 }
 
 // One replica is half a minute behind, as after a bulk load. A loop around the command must not pause
-// the writes of all programs again and again in the meantime.
+// the writes of all programs repeatedly in the meantime.
 func TestLoopBesideALaggingReplica(t *testing.T) {
 	needsHarm(t)
 	w := newWorld(t, redlock.Config{Replicas: 2}, "--appendonly", "no")
 	c := w.cast()
-	for _, s := range w.bed.Sentinels() { // With this default, they leave the replica behind its proxy.
+	for _, s := range w.bed.Sentinels() { // With this default, the Sentinels leave the replica behind its proxy.
 		w.command(s, "SENTINEL", "SET", w.group.Name, "failover-timeout", 180000)
 	}
 	u := w.startUsers(20, 250*time.Millisecond)

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"syscall"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
 )
 
 const (
@@ -57,6 +59,11 @@ func poll(ctx context.Context, deadline time.Time, interval time.Duration, try f
 		case <-time.After(interval):
 		}
 	}
+}
+
+// isSilent reports whether err means that a server is down, unreachable or still loading its data.
+func isSilent(err error) bool {
+	return isDown(err) || node.CodeOf(err) == node.NoAnswer || node.CodeOf(err) == node.Loading
 }
 
 // isDown reports whether err means that no process is listening at the address.

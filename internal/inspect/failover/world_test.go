@@ -136,8 +136,8 @@ func (w *world) survey() sentinel.Survey {
 	return all.Survey(w.Context())
 }
 
-// checkOneMaster returns nil if one server is the master, all Sentinels name it, and all other
-// servers follow it.
+// checkOneMaster returns nil if one server is the master, all Sentinels agree, and all other servers
+// replicate from it.
 func (w *world) checkOneMaster() error { return w.checkMasterOf(w.living(w.bed.Sentinels())) }
 
 // checkMasterOf is checkOneMaster for some of the Sentinels.
@@ -184,7 +184,7 @@ func (o *outages) succeed() {
 	o.last = time.Now()
 }
 
-// figures are what the users of the servers have seen.
+// figures summarizes what the servers' users observed.
 type figures struct {
 	locks, writes                        outages
 	failedRequests, leasesLost, ranTwice int
@@ -203,7 +203,7 @@ type users struct {
 	figures figures
 	holders map[string]*redlock.Lease
 	fences  map[string]uint64
-	jobs    map[string]int // how often each has run
+	jobs    map[string]int // number of times that each job has run
 	written []any          // what the other program has added to its set
 }
 
@@ -259,7 +259,7 @@ func (u *users) record(do func(f *figures)) {
 	do(&u.figures)
 }
 
-// got checks a new lease against the last one of its key.
+// got checks a new lease against the previous lease on the same key.
 func (u *users) got(lease *redlock.Lease) {
 	u.record(func(f *figures) {
 		key, fence := lease.Key(), lease.Fence()
@@ -302,7 +302,7 @@ func (u *users) hold(ctx context.Context, i int, held func()) {
 	}
 }
 
-// intrude tries to get the key of a long lease from the other process.
+// intrude has the other process try to acquire a long-lived lease's key.
 func (u *users) intrude(ctx context.Context, i int) {
 	if lease, err := u.lockers[1].TryLock(ctx, fmt.Sprint("orders/long/", i)); err == nil {
 		u.got(lease)

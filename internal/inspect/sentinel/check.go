@@ -122,10 +122,24 @@ func (s Survey) NeedsReset(v View) bool {
 	})
 }
 
-// Candidates returns the replicas that the Sentinel is able to promote.
+// Candidates returns the replicas that the Sentinel is able to promote. The rules are those of
+// sentinelSelectSlave in Redis, for a master that is up.
 func (v View) Candidates() []access.Instance {
 	return slices.DeleteFunc(slices.Clone(v.Replicas), func(r access.Instance) bool {
-		return !r.Reachable() || !isAlive(r) || r["slave-priority"] == "0" || r["runid"] == ""
+		isStale := r.Time("info-refresh") > 30*time.Second || r.Time("master-link-down-time") > 10*v.Master.DownAfter()
+		return !r.Reachable() || !isAlive(r) || isStale || r["slave-priority"] == "0" || r["runid"] == ""
+	})
+}
+
+// Favorites returns the candidates that the Sentinel would choose from: those with the lowest priority.
+func (v View) Favorites() []access.Instance {
+	priority := func(r access.Instance) int {
+		n, _ := strconv.Atoi(r["slave-priority"]) // Sentinel always reports a number.
+		return n
+	}
+	candidates := v.Candidates()
+	return slices.DeleteFunc(slices.Clone(candidates), func(r access.Instance) bool {
+		return slices.ContainsFunc(candidates, func(other access.Instance) bool { return priority(other) < priority(r) })
 	})
 }
 

@@ -1,0 +1,70 @@
+package failover
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/members"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/parallel"
+)
+
+// This file restores the old master after a failed failover. The old master becomes its own successor,
+// so the same proof decides whether it needs a restart wait.
+
+const noMasterAdvice = "if, after a minute, the Sentinels still report a replica as the master and no failover is in progress, " +
+	"run REPLICAOF NO ONE and CONFIG REWRITE on that replica"
+
+// reconnectTime is how long writes stay paused on a restored master until its replicas have reconnected.
+const reconnectTime = 500 * time.Millisecond
+
+// restore promotes the old master again, and describes the outcome. It first waits until no failover
+// is in progress, because a late promotion would discard the old master's subsequent writes.
+func (f *failover) restore(ctx context.Context) string {
+	err := f.retry(ctx, f.checkSentinels)
+	if err == nil {
+		if f.result.Master = f.survey.Views[0].Master.Addr(); f.result.Master != f.old.addr {
+			return fmt.Sprintf("the Sentinels have since promoted %s, which has a restart wait", f.result.Master)
+		}
+		err = f.old.explain(f.old.client.Do(ctx, "REPLICAOF", "NO", "ONE").Err())
+	}
+	if err != nil {
+		return fmt.Sprintf("the group may have no master (%v): %s", err, noMasterAdvice)
+	}
+	f.successor = f.old
+	parallel.Map(f.replicas, func(s *server) error { return s.client.Do(ctx, replicaOf(f.old.addr)...).Err() })
+	f.resumeWrites(ctx)
+	unproved := f.skipWait(ctx)
+	// The configuration files may still name the successor of a failed attempt as the master.
+	parallel.Map(f.servers(), func(s *server) error { return s.client.ConfigRewrite(ctx).Err() })
+
+	info, err := members.ReadInfo(ctx, f.old.client, node.Settings{}, node.Update{})
+	wait := info.RestartWait()
+	switch {
+	case err != nil || info.CannotVote() != nil:
+		return fmt.Sprintf("%s is the master again, but may not grant locks for %v", f.old.addr, f.restartWait())
+	case wait <= shortWait:
+		time.Sleep(wait)
+		return f.old.addr + " is the master again and is granting locks"
+	}
+	f.result.Wait = milliseconds(wait)
+	why := cmp.Or(unproved, errors.New("it was already in a restart wait"))
+	return fmt.Sprintf("%s is the master again, but will not grant locks for %v: %v", f.old.addr, wait.Round(time.Second), why)
+}
+
+// resumeWrites lifts the pause on the restored master once its replicas are connected, or after reconnectTime.
+// A burst of writes could otherwise overflow the replication backlog and force a full sync.
+func (f *failover) resumeWrites(ctx context.Context) {
+	_ = poll(ctx, time.Now().Add(reconnectTime), quickly, func() error {
+		now, err := f.old.read(ctx)
+		if err == nil && len(now.replicas) < len(f.replicas) {
+			return errors.New("a replica is not connected yet")
+		}
+		return err
+	})
+	_ = f.old.client.Do(ctx, "CLIENT", "UNPAUSE").Err() // The pause expires anyway.
+	f.recordPause()
+}

@@ -1,0 +1,197 @@
+package inspect
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// realGroup is a master, two replicas and three Sentinels with the manual's configuration.
+type realGroup struct {
+	*testing.T
+	*Deployment
+	servers []*testbed.Server // the master comes first
+	bed     *testbed.Bed
+	group   access.Group
+}
+
+func startRealGroup(t *testing.T, args ...string) realGroup {
+	if testing.Short() {
+		t.Skip("it waits for real Sentinels")
+	}
+	t.Parallel()
+	bed, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Process, Layout: testbed.Sentinel, Args: args})
+	if errors.Is(err, testbed.ErrMissing) && os.Getenv("CI") == "" {
+		t.Skip(err)
+	} else if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = bed.Close() })
+	g := realGroup{T: t, bed: bed, servers: bed.Servers()}
+	g.group, _ = access.GroupAt(bed.AdminAddrs()[0])
+	if g.Deployment, err = Open(bed.AdminAddrs(), redlock.Config{Replicas: 2, MaxTTL: 10 * time.Second, NodeTimeout: time.Second}); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(g.Close)
+	l, err := g.Dial()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	g.await("<nil>", func() any { return l.Init(t.Context()) })
+	return g
+}
+
+// await waits until the result of get contains want.
+func (g realGroup) await(want string, get func() any) {
+	g.Helper()
+	for end := time.Now().Add(40 * time.Second); ; time.Sleep(100 * time.Millisecond) {
+		if got := fmt.Sprintf("%+v", get()); strings.Contains(got, want) {
+			return
+		} else if time.Now().After(end) {
+			g.Fatalf("got %s, want %q", got, want)
+		}
+	}
+}
+
+func (g realGroup) send(servers []*testbed.Server, args ...any) {
+	g.Helper()
+	for _, s := range servers {
+		if err := s.Command(g.Context(), args...).Err(); err != nil {
+			g.Fatal(err)
+		}
+	}
+}
+
+// awaitStop waits for an answer of CheckStop that contains want.
+func (g realGroup) awaitStop(server *testbed.Server, want string, misconfigured bool) {
+	g.Helper()
+	var state Server
+	g.await(want, func() any {
+		state = g.CheckStop(g.Context(), g.Status(g.Context()), g.group.Server(server.Addr()), []access.Group{g.group})
+		return state
+	})
+	if state.Misconfigured != misconfigured {
+		g.Errorf("got %+v, want Misconfigured to be %v", state, misconfigured)
+	}
+}
+
+func (g realGroup) doctor() any {
+	found := g.Diagnose(g.Context())
+	g.DiagnoseGroups(g.Context(), &found, []access.Group{g.group})
+	return found.Findings
+}
+
+// failOver promotes a replica as redlock failover does, but without its checks. It returns the new master
+// and the remaining replica.
+func (g realGroup) failOver() (master, other *testbed.Server) {
+	g.awaitStop(g.servers[1], "Ready:true", false)
+	g.send(g.servers[:1], "REPLICAOF", "127.0.0.1", 0)
+	g.await("<nil>", func() any {
+		return g.bed.Sentinels()[0].Command(g.Context(), "SENTINEL", "FAILOVER", g.group.Name).Err()
+	})
+	g.await("Role:master", func() any {
+		n := g.Status(g.Context()).Nodes[0]
+		if i := slices.IndexFunc(g.servers, func(s *testbed.Server) bool { return s.Addr() == n.Master }); i > 0 {
+			master, other = g.servers[i], g.servers[3-i]
+		}
+		return "Role:" + n.Role
+	})
+	host, port, _ := net.SplitHostPort(master.Addr())
+	g.send([]*testbed.Server{g.servers[0], other}, "REPLICAOF", host, port)
+	return master, other
+}
+
+// A setting that keeps the Sentinels from becoming ready is named by both status and doctor.
+func TestSettingsThatWaitingCannotFix(t *testing.T) {
+	for want, c := range map[string]struct{ harm, undo []any }{
+		"replica-priority 0":        {[]any{"CONFIG", "SET", "replica-priority", 0}, []any{"CONFIG", "SET", "replica-priority", 1}},
+		"lacks &__sentinel__:hello": {[]any{"ACL", "SETUSER", "sentinel", "resetchannels"}, []any{"ACL", "SETUSER", "sentinel", "&*"}},
+	} {
+		t.Run(want, func(t *testing.T) {
+			g := startRealGroup(t)
+			g.send(g.servers, c.harm...)
+			g.awaitStop(g.servers[0], want, true)
+			g.awaitStop(g.servers[1], want, true)
+			g.await(want, g.doctor)
+			// The fix counts at once, although the Sentinels take a while to notice it.
+			g.send(g.servers, c.undo...)
+			g.awaitStop(g.servers[0], "", false)
+			g.awaitStop(g.servers[1], "Ready:true", false)
+		})
+	}
+}
+
+// Waiting can help if the only replica that Sentinel may promote is down.
+func TestPromotableReplicaIsDown(t *testing.T) {
+	g := startRealGroup(t)
+	g.send(g.servers[1:2], "CONFIG", "SET", "replica-priority", 0)
+	if err := g.servers[2].Kill(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	survey := func() groupSurvey { return g.survey(t.Context(), []access.Group{g.group})[0] }
+	for i := range g.bed.Sentinels() {
+		g.await("s_down", func() any { return survey().Views[i].Replicas })
+	}
+	servers := g.readServers(t.Context(), survey(), g.Status(t.Context()).Nodes[0])
+	if flaw := survey().findObstacle(servers, 1); flaw != nil {
+		t.Errorf("got %v", flaw)
+	}
+}
+
+// After a failover to a server that rejects all replicas, no server can be stopped.
+func TestNewMasterRejectsReplicas(t *testing.T) {
+	g := startRealGroup(t)
+	g.send(g.servers[1:], "ACL", "SETUSER", "replica", "-psync")
+	g.await("lacks +psync there Why:if ", g.doctor)
+	master, other := g.failOver()
+	g.awaitStop(g.servers[0], "lacks +psync", true)
+	g.awaitStop(other, "lacks +psync", true)
+	g.await(master.Addr()+`, because the user "replica" lacks +psync there Why:a replica that is rejected`, g.doctor)
+}
+
+// Even if the cause cannot be read, the old master must keep running, and doctor lists the likely causes.
+func TestNewMasterRejectsReplicasForAnUnknownReason(t *testing.T) {
+	g := startRealGroup(t)
+	g.send(g.servers[1:], "ACL", "SETUSER", "replica", "-psync")
+	g.send(g.servers, "ACL", "SETUSER", "admin", "-acl")
+	g.failOver()
+	g.awaitStop(g.servers[0], "has not synced from its successor", false)
+	g.await("likely causes are a wrong masterauth", g.doctor)
+}
+
+// Replicas with a wrong password can be restarted to correct it, even if no other replica is left.
+func TestReplicasWithAWrongPasswordCanStop(t *testing.T) {
+	g := startRealGroup(t)
+	g.send(g.servers[1:], "CONFIG", "SET", "masterauth", "wrong")
+	g.send(g.servers[:1], "CLIENT", "KILL", "TYPE", "replica")
+	g.await("differs from masterauth Why:a replica that is rejected", g.doctor)
+	g.awaitStop(g.servers[1], "Ready:true", false)
+}
+
+// Doctor does not blame the address if the Sentinels report a replica as the master.
+func TestAdviceWithoutAMaster(t *testing.T) {
+	g := startRealGroup(t)
+	g.send(g.servers[:1], "REPLICAOF", "127.0.0.1", 0)
+	if got := fmt.Sprint(g.doctor()); !strings.Contains(got, "REPLICAOF NO ONE") || strings.Contains(got, "address") {
+		t.Errorf("got %s", got)
+	}
+}
+
+// Doctor does not blame the user for a renamed command, and says what it cannot see.
+func TestAdviceAboutRenamedConfig(t *testing.T) {
+	g := startRealGroup(t, "--rename-command", "CONFIG", "secret")
+	g.await("even if sentinel.conf is correct", g.doctor)
+	if got := fmt.Sprint(g.doctor()); !strings.Contains(got, "has renamed or disabled CONFIG, so") || strings.Contains(got, "this Redis user") {
+		t.Errorf("got %s", got)
+	}
+}

@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// authority signs certificates. They all end within an hour.
+// authority is a CA for tests. All of its certificates expire within an hour.
 type authority struct{ tls.Certificate }
 
 func newAuthority(t *testing.T) authority {
@@ -21,7 +21,7 @@ func newAuthority(t *testing.T) authority {
 	return authority{sign(t, &x509.Certificate{IsCA: true, BasicConstraintsValid: true}, nil)}
 }
 
-// issue writes a new certificate for this machine to path.crt, and its key to path.key.
+// issue writes a new certificate for localhost to path.crt, and its key to path.key.
 func (a authority) issue(t *testing.T, path string) tls.Certificate {
 	t.Helper()
 	names := &x509.Certificate{DNSNames: []string{"localhost"}, IPAddresses: []net.IP{{127, 0, 0, 1}}}
@@ -35,7 +35,7 @@ func (a authority) issue(t *testing.T, path string) tls.Certificate {
 	return issued
 }
 
-// trust writes the certificates of authorities to a file.
+// trust writes the given CAs' certificates to a file.
 func trust(t *testing.T, file string, authorities ...authority) {
 	t.Helper()
 	text := ""
@@ -45,7 +45,7 @@ func trust(t *testing.T, file string, authorities ...authority) {
 	write(t, file, text)
 }
 
-// sign makes a certificate with a new key. Without a signer, the certificate signs itself.
+// sign creates a certificate with a new key. If signer is nil, the certificate is self-signed.
 func sign(t *testing.T, template *x509.Certificate, signer *tls.Certificate) tls.Certificate {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)

@@ -11,27 +11,27 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
-	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// clients are the processes that lock at a site, whatever is done to its nodes.
+// clients holds the processes that keep locking at a site while its nodes are being operated on.
 type clients struct {
 	processes [2]*process
 	history   history.History
-	leases    sync.Map // by key, the last one
-	left      int      // how often keys were left
+	leases    sync.Map // the latest lease on each key
+	left      int      // number of attempts by leaveKeys
 	ticket    string   // the key of the last ticket
 
-	// truce is locked while nobody tries to get the keys in kept. A try takes the key for a moment
-	// on a node that lacks it, and doctor copies only to a free key.
+	// truce is write-locked to pause all attempts on the keys in kept. An attempt briefly takes the key
+	// on a node that is missing it, and doctor copies a lock only if the key is free.
 	truce sync.RWMutex
 
 	mu   sync.Mutex // guards kept
-	kept []string   // keys that nobody extends, and nobody may get
+	kept []string   // long-lived keys that no client may acquire
 }
 
-// process is a locker with its callers.
+// process is a locker and the goroutines that use it.
 type process struct {
 	site    *site
 	number  int
@@ -39,13 +39,13 @@ type process struct {
 	stop    context.CancelFunc
 	callers sync.WaitGroup
 
-	locked atomic.Int64          // when the last call began that got a lease
-	failed atomic.Pointer[error] // why a call got none
+	locked atomic.Int64          // start time of the last call that acquired a lease
+	failed atomic.Pointer[error] // the last error from a call that failed
 }
 
 func (s *site) now() time.Duration { return time.Since(s.began) }
 
-// restartClients starts the processes anew, one by one, with the site's addresses and settings.
+// restartClients restarts the processes one by one, with the site's current addresses and settings.
 func (s *site) restartClients() {
 	s.t.Helper()
 	for i, old := range s.clients.processes {
@@ -70,16 +70,16 @@ func (p *process) end() {
 	if p != nil {
 		p.stop()
 		p.callers.Wait()
-		_ = p.locker.Close() // which may name nodes that are down
+		_ = p.locker.Close() // may report nodes that are down
 	}
 }
 
-// contend locks a key again and again, and records that for the judge.
+// contend repeatedly locks a key, and records each attempt in the history.
 func (p *process) contend(ctx context.Context, key string, hold time.Duration) {
 	s := p.site
-	for testbed.Sleep(ctx, 100*time.Millisecond) == nil {
+	for timing.Sleep(ctx, 100*time.Millisecond) {
 		a := history.Attempt{Client: p.number, Process: p.number, Keys: []string{key}, Wait: true, Called: s.now()}
-		waiting, cancel := context.WithTimeout(ctx, 10*time.Second) // so that an error says why
+		waiting, cancel := context.WithTimeout(ctx, 10*time.Second) // a timeout makes the error explain the wait
 		lease, err := p.locker.Lock(waiting, key)
 		cancel()
 		if !a.Return(s.now(), lease, err) {
@@ -88,8 +88,8 @@ func (p *process) contend(ctx context.Context, key string, hold time.Duration) {
 		}
 		p.locked.Store(max(p.locked.Load(), int64(a.Called)))
 		s.takeOver(key, lease)
-		// The lease counts until it was last seen valid. A lost one is released before this goroutine
-		// runs again, so that any later time may lie within the next lease.
+		// Count the lease only until it was last seen to be valid. A lost lease is released before this
+		// goroutine runs again, so any later time may overlap the next lease.
 		for now := s.now(); lease.Left() > 0; now = s.now() {
 			a.Trust(now, lease)
 			a.Ended = now
@@ -105,8 +105,8 @@ func (p *process) contend(ctx context.Context, key string, hold time.Duration) {
 	}
 }
 
-// takeOver checks that the last lease on a key is over when the next one is there. The judge would
-// not see an overlap that is shorter than the time between two looks at a lease.
+// takeOver checks that the previous lease on a key is over by the time the next one is acquired. The
+// history check would miss an overlap shorter than the interval at which leases are polled.
 func (s *site) takeOver(key string, next *redlock.Lease) {
 	last, found := s.clients.leases.Swap(key, next)
 	if found && last.(*redlock.Lease).Left() > 0 && next.Left() > 0 {
@@ -114,10 +114,10 @@ func (s *site) takeOver(key string, next *redlock.Lease) {
 	}
 }
 
-// covet tries to get the keys that nobody extends.
+// covet keeps trying to lock the long-lived keys, and fails the test if it succeeds.
 func (p *process) covet(ctx context.Context) {
 	s := p.site
-	for testbed.Sleep(ctx, 500*time.Millisecond) == nil {
+	for timing.Sleep(ctx, 500*time.Millisecond) {
 		for _, key := range s.keptKeys() {
 			s.clients.truce.RLock()
 			lease, err := p.locker.TryLock(ctx, key)
@@ -134,7 +134,7 @@ func (p *process) covet(ctx context.Context) {
 	}
 }
 
-// wantLocks waits until each process has got another lock.
+// wantLocks waits until each process has acquired another lock.
 func (s *site) wantLocks() {
 	s.t.Helper()
 	for _, p := range s.clients.processes {
@@ -156,13 +156,13 @@ func (p *process) wantLock() {
 	})
 }
 
-// leaveKeys leaves a ticket and a finished job on all nodes. Their processes end, so that only the
-// steps of the manual keep these keys.
+// leaveKeys leaves a ticket and a finished job on all nodes. Their processes exit, so only the
+// manual's procedures can preserve these keys.
 func (s *site) leaveKeys() {
 	s.t.Helper()
 	c := &s.clients
 	var job string
-	s.await("a ticket and a job", func() error { // a busy machine may lose their short leases
+	s.await("a ticket and a job", func() error { // retry, since short leases may be lost on a busy machine
 		c.left++
 		c.ticket = fmt.Sprint("orders/ticket-", c.left)
 		job = fmt.Sprint("orders/job-", c.left)
@@ -186,7 +186,7 @@ func (s *site) keptKeys() []string {
 	return slices.Clone(s.clients.kept)
 }
 
-// giveUp allows clients to get keys that were left.
+// giveUp allows clients to acquire the given long-lived keys.
 func (s *site) giveUp(keys ...string) {
 	c := &s.clients
 	c.mu.Lock()
@@ -194,7 +194,7 @@ func (s *site) giveUp(keys ...string) {
 	c.kept = slices.DeleteFunc(c.kept, func(key string) bool { return slices.Contains(keys, key) })
 }
 
-// wantKeys checks that each of the nodes has all keys that were left.
+// wantKeys checks that each of the nodes stores all the keys from leaveKeys.
 func (s *site) wantKeys(nodes ...*machine) {
 	s.t.Helper()
 	for _, n := range nodes {
@@ -207,15 +207,15 @@ func (s *site) wantKeys(nodes ...*machine) {
 	}
 }
 
-// useTicket unlocks the key of the last ticket, which must still work.
+// useTicket unlocks the last ticket, which must still work.
 func (s *site) useTicket() {
 	s.t.Helper()
 	s.giveUp(s.clients.ticket)
 	s.exits(0, `redlock unlock "$(cat ticket)"`)
 }
 
-// judge ends the clients, and checks what they have recorded. How soon they got their locks is not
-// judged: wantLocks shows that they do.
+// judge stops the clients and checks their history. It does not check how quickly they acquired
+// locks; wantLocks verifies that they do.
 func (s *site) judge() {
 	s.t.Helper()
 	s.stopClients()

@@ -8,11 +8,11 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// Of five Redis containers, two may be killed: a holder keeps its lease, and other keys are granted.
-// With three killed, nobody gets a lock, and the holder is told. When all are back without their
-// data, the next holder has a larger fence.
+// With two of five Redis containers killed, a holder keeps its lease and other keys are granted. With
+// three killed, no locks are granted and the holder is notified. After all of them restart empty, the
+// next holder gets a larger fencing token.
 //
-// Nothing here depends on a quick machine, so the test runs with -short as well.
+// Nothing here depends on a fast machine, so the test also runs with -short.
 func TestKilledContainers(t *testing.T) {
 	t.Parallel()
 	bed, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Docker, Nodes: 5})

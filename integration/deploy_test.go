@@ -14,15 +14,15 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file types the sections of deploy.md for Sentinel and for a cluster, from empty machines to
+// This file types the pages in docs/deploy for Sentinel and for a cluster, from empty machines to
 // clients that lock. The manual's machines 10.0.0.1 to 10.0.0.3 are three loopback addresses.
 
-// With the files of deploy.md, replicas and Sentinels log in. All of them can be restarted without a
+// With the files of docs/deploy, replicas and Sentinels log in. All of them can be restarted without a
 // failed request, and holders keep their leases through SENTINEL FAILOVER, too.
 func TestDeploySentinel(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
-	s.maxTTL = redlock.DefaultTTL // as the manual has it
+	s.maxTTL = redlock.DefaultTTL // as in the manual
 	s.setUpSentinel()
 	s.wantOutput(s.exits(1, "redlock status -a 10.0.0.1:26379"), "?master_name=NAME")
 	s.restartAll(restartGroup, s.restartMachine)
@@ -36,13 +36,34 @@ func TestDeploySentinel(t *testing.T) {
 	s.judge()
 }
 
-// All servers of the cluster of deploy.md can be restarted without a failed request. The cluster
+// If Sentinel cannot promote a replica, the manual's scripts stop after one attempt, which loses no lease.
+// The stop hook then still lets an uninstall finish.
+func TestDeploySentinelThatCannotPromote(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.maxTTL = redlock.DefaultTTL
+	s.setUpSentinel()
+	s.becomeAdmin()
+	leases := s.holdLeases()
+	s.wantOneFailedAttempt()
+	s.wantLocks()
+	s.wantHeld(leases)
+	s.judge()
+
+	sentinel := s.sentinels()[0]
+	shutDown(sentinel)
+	s.wantOutput(s.exits(1, "redlock status --json --can-stop "+s.servers()[1].addr()), `"missing":true`)
+	boot(sentinel)
+	s.scaleToZero(restartGroup)
+}
+
+// All servers of the cluster of docs/deploy can be restarted without a failed request. The cluster
 // outlives a zone: no lease is lost, and clients get locks while the zone stays down.
 func TestDeployCluster(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
-	s.maxTTL = 5 * time.Second // there are some eight restart waits, one after the other
-	s.setUpCluster()
+	s.maxTTL = 5 * time.Second // the test sits through about eight restart waits
+	s.setUpCluster(2)
 	s.wantOutput(s.exits(1, "redlock status -a 10.0.0.1:6379"), "?cluster=true")
 	s.restartAll(restartCluster, s.restartServer)
 
@@ -60,7 +81,7 @@ func TestDeployCluster(t *testing.T) {
 
 func (s *site) setUpSentinel() {
 	s.t.Helper()
-	text := section(s.t, deployPage, "Sentinel")
+	text := read(s.t, sentinelPage)
 	files := blocks(text, "conf")
 	for zone := 1; zone <= 3; zone++ {
 		s.place(zone, 6379)
@@ -88,13 +109,18 @@ func (s *site) setUpSentinel() {
 	}
 }
 
-func (s *site) setUpCluster() {
+// setUpCluster forms the manual's cluster, but with the given number of replicas per shard.
+func (s *site) setUpCluster(replicas int) {
 	s.t.Helper()
-	text := section(s.t, deployPage, "Redis Cluster")
+	text := read(s.t, clusterPage)
+	text = regexp.MustCompile(`(?i)(replicas[ =:]+)2`).ReplaceAllString(text, fmt.Sprint("${1}", replicas))
+	if replicas == 1 {
+		text = regexp.MustCompile(` \S+:6381`).ReplaceAllString(text, "")
+	}
 	for zone := 1; zone <= 3; zone++ {
-		for port := 6379; port <= 6381; port++ {
+		for port := 6379; port <= 6379+replicas; port++ {
 			m := s.place(zone, port)
-			// The usual port of the bus is 10000 higher, where the servers of other tests listen.
+			// The default cluster bus port is 10000 higher, where other tests' servers listen.
 			bus := newMachineAt(s, m.host, "")
 			m.ownConf = blocks(text, "conf")[0] + m.ownConf + fmt.Sprintln("cluster-port", bus.port)
 		}
@@ -107,7 +133,7 @@ func (s *site) setUpCluster() {
 			if err := m.shows("cluster_state:ok", "CLUSTER", "INFO"); err != nil {
 				return err
 			}
-			if err := m.shows(`master_link_status:up|(?s)slave0:[^\n]*online.*slave1:[^\n]*online`, "INFO", "replication"); err != nil {
+			if err := m.shows(fmt.Sprintf(`master_link_status:up|(?s)(state=online.*){%d}`, replicas), "INFO", "replication"); err != nil {
 				return err
 			}
 		}
@@ -116,8 +142,8 @@ func (s *site) setUpCluster() {
 	s.finishSetUp(text, commands[1])
 }
 
-// finishSetUp types the commands that lead to a first lock, and starts clients with the address and
-// the setting of the section's program.
+// finishSetUp runs the commands that lead to a first lock, and starts clients with the address and
+// settings of the section's example program.
 func (s *site) finishSetUp(text, commands string) {
 	s.t.Helper()
 	if *fullRestart {
@@ -141,20 +167,25 @@ func (s *site) finishSetUp(text, commands string) {
 	s.restartClients()
 }
 
-// place returns a server that the manual has at a port of the machine in a zone.
+// becomeAdmin drops the client's credentials from the shell, so that those of operations.md apply.
+func (s *site) becomeAdmin() {
+	s.exports = slices.DeleteFunc(s.exports, func(line string) bool { return strings.Contains(line, "USER=locks") })
+}
+
+// place returns the server that the manual puts at the given port on a zone's machine.
 func (s *site) place(zone, port int) *machine {
 	if runtime.GOOS != "linux" {
 		s.t.Skip("only Linux has more than one loopback address")
 	}
 	m := newMachineAt(s, fmt.Sprint("127.0.0.", 1+zone), fmt.Sprint(zone, "-", port))
 	m.name = fmt.Sprintf("10.0.0.%d:%d", zone, port)
-	m.ownConf = "bind-source-addr " + m.host + "\n" // as on a machine of its own
+	m.ownConf = "bind-source-addr " + m.host + "\n" // as if it had its own machine
 	s.grouped = append(s.grouped, m)
 	return m
 }
 
-// groupedNames returns pairs of texts: how the manual writes the address of a server of a group or a
-// cluster, and what stands for that here.
+// groupedNames returns replacement pairs that map the manual's addresses for group and cluster servers
+// to the ones used in this test.
 func (s *site) groupedNames() (pairs []string) {
 	for _, m := range s.grouped {
 		for _, separator := range []string{":", " ", " -p "} {
@@ -191,7 +222,7 @@ func (m *machine) shows(pattern string, command ...any) error {
 	return err
 }
 
-// holdLeases returns leases with the default TTL, unless MaxTTL cuts it, whose extends fall on all moments.
+// holdLeases returns leases with the default TTL, capped by MaxTTL, whose renewals are staggered.
 func (s *site) holdLeases() (leases []*redlock.Lease) {
 	const count = 30
 	locker := dial(s.t, s.urls(), s.config)
@@ -202,7 +233,7 @@ func (s *site) holdLeases() (leases []*redlock.Lease) {
 	return leases
 }
 
-// wantHeld unlocks leases, none of which may have been lost.
+// wantHeld unlocks leases, and fails the test if any was lost.
 func (s *site) wantHeld(leases []*redlock.Lease) {
 	s.t.Helper()
 	var lost []error

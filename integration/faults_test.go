@@ -14,15 +14,15 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// Whatever happens to the nodes, the lock keeps its promises: exclusion, rising fences, no key left
-// behind, and a waiter acquires soon after the fault. A fault of a minority costs no try, and a
-// fault of a majority lets no client acquire.
+// Whatever happens to the nodes, the guarantees hold: mutual exclusion, increasing fencing tokens, no
+// leftover keys, and a waiter acquires the lock soon after the fault. No attempt fails while a minority
+// is faulty, and none succeeds while a majority is.
 func TestFaults(t *testing.T) {
 	t.Parallel()
 	for name, group := range faults {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			for _, row := range group.rows { // one after the other
+			for _, row := range group.rows { // the rows run sequentially
 				t.Run(row.list, func(t *testing.T) {
 					cfg := chaos.Config{Nodes: testbed.Spec{Kind: group.kind, Nodes: 5}, Plain: row.plain, Duration: 2 * time.Second, Preset: chaos.Preset{
 						Faults: strings.Fields(row.list), Need: map[string]int{}, Processes: [][]string{{"short", "free"}, {"short", "long", "free"}},
@@ -40,7 +40,7 @@ func TestFaults(t *testing.T) {
 	}
 }
 
-// faults are what happens to which nodes.
+// faults lists the fault schedules to run, by kind of node.
 var faults = map[string]struct {
 	kind testbed.Kind
 	rows []row
@@ -55,7 +55,7 @@ var faults = map[string]struct {
 		{list: "pause:holder@0.2s+1.5s"},
 		{list: "kill:holder@0.2s"},
 		{list: "kill:1:empty@0.2s+0.1s flush:all@1s"},
-		{list: "clock-rate:1:1.083@0s+2s clock-rate:1:0.917@0s+2s"}, // chrony slews that fast
+		{list: "clock-rate:1:1.083@0s+2s clock-rate:1:0.917@0s+2s"}, // chrony's maximum slew rate
 		{list: "clock-step:2:-1h@0.2s"},
 	}},
 	"networks": {testbed.Process, []row{
@@ -73,8 +73,8 @@ type row struct {
 	outage, plain bool
 }
 
-// A server in protected mode refuses clients on other machines, as containers are. The error says
-// that.
+// A server in protected mode rejects clients on other machines, including containers. The error
+// explains this.
 func TestProtectedMode(t *testing.T) {
 	t.Parallel()
 	addr := start(t, testbed.Spec{Kind: testbed.Docker, Nodes: 1}).Addrs()[0]
@@ -86,9 +86,8 @@ func TestProtectedMode(t *testing.T) {
 	refused(t, dial(t, []string{addr}, brief), "DENIED Redis is running in protected mode")
 }
 
-// play plays a chaos run, whose workers are processes of this test binary. It fails the test if the
-// lock was not safe, and reports whether every promise was put to the test, and everything was in
-// time.
+// play runs a chaos test whose workers are processes of this test binary. It fails the test on a
+// safety violation, and reports whether every guarantee was exercised and all time limits were met.
 func play(t *testing.T, cfg chaos.Config) (report *chaos.Report, passed bool) {
 	cfg.TTL, cfg.Seed, cfg.Notify = time.Second, 1, func(chaos.Event) {}
 	cfg.Worker = func() *exec.Cmd {

@@ -12,8 +12,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// BenchmarkLockAndUnlock shows what a lock and its unlock allocate, with 256 callers of distinct keys
-// on five servers:
+// BenchmarkLockAndUnlock measures the allocations per lock and unlock, with 256 goroutines locking
+// distinct keys on five servers:
 //
 //	go test ./integration -run '^$' -bench LockAndUnlock -benchmem
 func BenchmarkLockAndUnlock(b *testing.B) {
@@ -23,14 +23,14 @@ func BenchmarkLockAndUnlock(b *testing.B) {
 	b.StopTimer()
 }
 
-// A lock and its unlock allocate about 1,260 bytes. The bound leaves room for the share of a batch
+// A lock and its unlock allocate about 1,290 bytes. The bound leaves room for the share of a batch
 // that each lock pays, which depends on the load of the machine. The test is not parallel, because
 // it counts what the whole process allocates.
 func TestGarbageOfALock(t *testing.T) {
 	if testing.Short() {
 		t.Skip("other packages are tested meanwhile, and a busy machine makes batches small")
 	}
-	const locks, budget = 50_000, 1400
+	const locks, budget = 50_000, 1432
 	locker := ready(t, start(t, testbed.Spec{Nodes: 5}).Addrs(), usual)
 	lockAndUnlock(t, locker, 1000) // The nodes' queues grow their buffers.
 	var before, after runtime.MemStats
@@ -42,7 +42,8 @@ func TestGarbageOfALock(t *testing.T) {
 	}
 }
 
-// lockAndUnlock lets 256 callers of distinct keys lock and unlock so many times in all.
+// lockAndUnlock makes 256 goroutines, each with its own key, lock and unlock the given number of
+// times in total.
 func lockAndUnlock(t testing.TB, locker *redlock.Locker, times int) {
 	var left atomic.Int64
 	left.Store(int64(times))

@@ -15,7 +15,7 @@ import (
 
 var allLeases = flag.Bool("all-leases", false, "hold 10,000 leases at round trips of 2 s, which needs a machine with time to spare")
 
-// A process with many leases and the default settings loses none while all nodes answer slowly, and
+// With the default settings, a process with many leases loses none while all nodes respond slowly, and
 // can then unlock all of them (R9).
 func TestManyLeasesOnSlowLinks(t *testing.T) {
 	if testing.Short() {
@@ -33,7 +33,7 @@ func TestManyLeasesOnSlowLinks(t *testing.T) {
 	var all sync.WaitGroup
 	for i := range leases {
 		all.Go(func() {
-			// The extends of a service are spread evenly over the time between two of them.
+			// A real service's renewals are spread evenly over the renewal interval.
 			time.Sleep(redlock.DefaultTTL / 3 / time.Duration(count) * time.Duration(i))
 			leases[i], errs[i] = l.Lock(t.Context(), fmt.Sprint("key-", i))
 		})

@@ -21,25 +21,25 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// machine is a place for one redis-server of a site. The servers of package testbed would not do:
-// it sets them up by itself, and these must be set up only by what the manual says.
+// machine hosts one of a site's redis-server processes. Package testbed is not suitable here, because
+// it configures its servers itself, and these must be configured only as the manual says.
 type machine struct {
 	site *site
 	dir  string
 	host string
 	port int
 
-	// A server of a group or a cluster has these, too.
+	// These fields are set only for servers in a Sentinel group or a cluster.
 	name       string // its address in the manual
-	ownConf    string // in place of the site's. It is written once, and the server may rewrite it.
+	ownConf    string // replaces the site's redis.conf; written once, since the server may rewrite it
 	isSentinel bool
 
 	cmd     *exec.Cmd
-	process *testbed.Worker // nil: no server runs
+	process *testbed.Worker // nil if no server is running
 }
 
-// Ports lie below those of package testbed, and those of outgoing connections, so that nothing
-// takes one while its server is down.
+// Ports are chosen below both package testbed's range and the ephemeral range, so that nothing else
+// takes a port while its server is down.
 var (
 	firstPort  = rand.IntN(8000)
 	portsTaken atomic.Int32
@@ -73,7 +73,7 @@ func addresses(machines []*machine) string {
 	return strings.Join(all, ",")
 }
 
-// cli returns what follows -h when redis-cli is to reach this machine.
+// cli returns the redis-cli arguments that follow -h to connect to this machine.
 func (m *machine) cli() string {
 	flags := m.host + " -p " + strconv.Itoa(m.port)
 	if m.site.signer != nil {
@@ -82,7 +82,7 @@ func (m *machine) cli() string {
 	return flags
 }
 
-// conf returns the site's redis.conf, and where this server listens and writes.
+// conf returns the site's redis.conf, plus this server's address and directory settings.
 func (m *machine) conf() string {
 	s := m.site
 	lines := []string{
@@ -90,7 +90,7 @@ func (m *machine) conf() string {
 		"bind " + m.host,
 		"dir " + m.dir,
 		"logfile log",
-		"unixsocket " + filepath.Join(m.dir, "socket"), // for the test itself
+		"unixsocket " + filepath.Join(m.dir, "socket"), // for the test's own connections
 	}
 	if s.signer == nil {
 		return strings.Join(append(lines, fmt.Sprint("port ", m.port)), "\n")
@@ -115,7 +115,7 @@ func startEmpty(machines ...*machine) {
 	boot(machines...)
 }
 
-// boot starts servers with the data that they have, and waits until they have loaded it.
+// boot starts servers with their existing data, and waits until they have loaded it.
 func boot(machines ...*machine) {
 	for _, m := range machines {
 		t := m.site.t
@@ -134,7 +134,7 @@ func boot(machines ...*machine) {
 			m.cmd.Args = append(m.cmd.Args, "--sentinel")
 		}
 		var err error
-		if m.process, err = testbed.StartWorker(m.addr(), m.cmd, nil); err != nil { // it dies with the test
+		if m.process, err = testbed.StartWorker(m.addr(), m.cmd, nil); err != nil { // the server is killed when the test process exits
 			t.Fatal(err)
 		}
 	}
@@ -150,7 +150,7 @@ func boot(machines ...*machine) {
 // crash kills servers.
 func crash(machines ...*machine) { signalAll(syscall.SIGKILL, machines) }
 
-// shutDown stops servers as a service manager does.
+// shutDown stops servers with SIGTERM, as a service manager does.
 func shutDown(machines ...*machine) { signalAll(syscall.SIGTERM, machines) }
 
 func signalAll(signal syscall.Signal, machines []*machine) {
@@ -167,7 +167,7 @@ func signalAll(signal syscall.Signal, machines []*machine) {
 	}
 }
 
-// do sends a command as admin, or as locks if redis.conf has no such user.
+// do sends a command as the user admin, or as the user locks if redis.conf does not define admin.
 func (m *machine) do(command ...any) *redis.Cmd {
 	options := &redis.Options{
 		Network:       "unix",
@@ -197,13 +197,13 @@ func (m *machine) must(command ...any) string {
 	return fmt.Sprint(reply)
 }
 
-// hasDropped reports whether the server has dropped transactions of its append-only file. Not every
-// version of Redis does that.
+// hasDropped reports whether the server dropped transactions while loading its append-only file. Not
+// every version of Redis does that.
 func (m *machine) hasDropped() bool {
 	return regexp.MustCompile(`unexpected_error_replies:[1-9]`).MatchString(m.must("INFO", "stats"))
 }
 
-// rewrite has servers rewrite their append-only files, as they do by themselves at 64 MB.
+// rewrite makes servers rewrite their append-only files, as they do automatically at 64 MB.
 func rewrite(machines ...*machine) {
 	for _, m := range machines {
 		m.must("BGREWRITEAOF")
@@ -217,12 +217,13 @@ func rewrite(machines ...*machine) {
 	}
 }
 
-// cutPower kills all nodes, which lose their last writes: at least one lock of each client.
+// cutPower simulates a power failure. It kills all nodes and discards their last writes, including at
+// least one lock from each client.
 func (s *site) cutPower() {
 	s.t.Helper()
 	sizes := map[string]int64{}
 	for _, n := range s.nodes {
-		n.must("CONFIG", "SET", "appendfsync", "always") // so that what came before is in the file
+		n.must("CONFIG", "SET", "appendfsync", "always") // flush all earlier writes to the file
 		n.must("SET", "flush", "", "PX", 1)
 		err := filepath.Walk(n.dir, func(path string, file fs.FileInfo, err error) error {
 			if err == nil && filepath.Ext(path) == ".aof" {

@@ -10,8 +10,8 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// When the container of a master with two replicas is killed, nobody gets a lock until Sentinels
-// have promoted a replica. After its restart wait locks go on, and all promises are kept.
+// When the container of a master with two replicas is killed, no locks are granted until Sentinel has
+// promoted a replica. Locking resumes after the restart wait, and all guarantees hold.
 func TestSentinelMasterIsKilled(t *testing.T) {
 	t.Parallel()
 	prove(t, func() bool {
@@ -20,8 +20,8 @@ func TestSentinelMasterIsKilled(t *testing.T) {
 	})
 }
 
-// When the container of a cluster's master is killed, the other two shards go on: no lease is lost,
-// and no client waits for the failover.
+// When the container of a cluster master is killed, the other two shards stay available: no lease is
+// lost, and no client waits for the failover.
 func TestClusterMasterIsKilled(t *testing.T) {
 	t.Parallel()
 	prove(t, func() bool {
@@ -30,8 +30,8 @@ func TestClusterMasterIsKilled(t *testing.T) {
 	})
 }
 
-// killMaster plays a run on containers, in which a master is dead from the first second on. passed
-// also says that clients got locks after the failover.
+// killMaster runs a chaos test on containers, in which a master is killed after one second and stays
+// down. passed is true only if clients also acquired locks after the failover.
 func killMaster(t *testing.T, layout testbed.Layout, length time.Duration, need map[string]int) (cost history.Cost, passed bool) {
 	report, passed := play(t, chaos.Config{
 		Nodes: testbed.Spec{Kind: testbed.Docker, Layout: layout}, Duration: length,

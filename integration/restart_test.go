@@ -10,17 +10,19 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
+	"testing"
 	"time"
 
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/clock"
-	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file types the procedures of operations.md that restart all servers of a Sentinel group and of
-// a cluster. The tests of deploy_test.go run them on the servers that they have set up.
+// This file runs the procedures from operations.md that restart all servers of a Sentinel group or a
+// cluster. The tests in deploy_test.go call them on the servers that they have set up.
 
 var fullRestart = flag.Bool("full-restart", false,
 	"TestDeploy…: have the default MaxTTL, and restart all servers twice: by hand, and as a StatefulSet does")
@@ -32,8 +34,8 @@ const (
 )
 
 // restartAll restarts every server and Sentinel, while a service locks and another program writes. No
-// request may fail, and no lease may be lost. Unless the flag says otherwise, the first zone is
-// restarted by hand, and the others as a StatefulSet does it.
+// request may fail, and no lease may be lost. By default, the first zone is restarted manually, and the
+// others as a StatefulSet would restart them.
 func (s *site) restartAll(procedure string, byHand func(server *machine)) {
 	s.t.Helper()
 	first, pods := s.servers(), s.servers()
@@ -43,7 +45,7 @@ func (s *site) restartAll(procedure string, byHand func(server *machine)) {
 	} else {
 		first, pods = without(s.zone(1), s.sentinels()), without(pods, s.zone(1))
 	}
-	// On a machine that is too busy, redlock failover cannot prove anything within its pause.
+	// On an overloaded machine, redlock failover cannot complete its proof within the write pause.
 	prove(s.t, func() bool {
 		service := s.startService()
 		defer service.stop()
@@ -60,12 +62,12 @@ func (s *site) restartAll(procedure string, byHand func(server *machine)) {
 	})
 }
 
-// as returns the pairs of texts that make the manual's first server this one.
+// as returns the arguments for a [strings.Replacer] that puts m's address into the manual's commands.
 func (m *machine) as() []string {
 	return []string{"SERVER=10.0.0.1 PORT=6379", fmt.Sprintf("SERVER=%s PORT=%d", m.host, m.port)}
 }
 
-// remember is the action for a step that sets variables, which the shell of the later steps has too.
+// remember is the action for a step that sets shell variables. It keeps them set for later steps.
 func remember(m *machine) func(*step) {
 	return func(st *step) {
 		st.run(m.as()...)
@@ -82,7 +84,7 @@ func (s *site) podOf(server *machine) []*machine {
 	return s.groupedWhere(func(m *machine) bool { return m == server || (m.isSentinel && m.host == server.host) })
 }
 
-// restartMachine restarts a server of a group and its Sentinel, by hand.
+// restartMachine follows the manual procedure to restart a group's server and its Sentinel.
 func (s *site) restartMachine(server *machine) {
 	s.follow(restartGroup,
 		remember(server),
@@ -104,7 +106,7 @@ func (s *site) restartMachine(server *machine) {
 	s.exits(0, "redlock status --ready "+s.sentinels()[0].addr())
 }
 
-// restartServer restarts a server of a cluster, by hand.
+// restartServer follows the manual procedure to restart a cluster server.
 func (s *site) restartServer(server *machine) {
 	wasMaster := slices.Contains(s.masters(), server)
 	s.follow(restartCluster,
@@ -132,39 +134,45 @@ func (s *site) wantNotReady(server *machine, why string) {
 	s.wantOutput(s.exits(1, "redlock status --ready "+server.addr()), why)
 }
 
-// wantOnlyBrokenCanStop checks that the step before a restart lets a broken server go, and that a
-// healthy one has to keep running in the meantime.
+// wantOnlyBrokenCanStop checks that the step before a restart allows a broken server to stop, but not a
+// healthy one in the meantime.
 func (s *site) wantOnlyBrokenCanStop(procedure string, broken, healthy *machine) {
 	s.t.Helper()
 	s.wantOutput(s.exits(0, s.commandsOf(procedure, 1)+s.commandsOf(procedure, 2), broken.as()...), "can be stopped now")
 	s.wantOutput(s.exits(1, "redlock status --can-stop "+healthy.addr()), "must keep running")
 }
 
-// commandsOf returns the commands of a step of a procedure, counted from 1.
+// commandsOf returns the commands of a procedure's step. Steps are numbered from 1.
 func (s *site) commandsOf(procedure string, number int) string {
 	return strings.Join(blocks(numbered.FindAllString(procedures(s.t)[procedure], -1)[number-1], "sh"), "")
 }
 
-// giveBack makes servers of a cluster masters again.
+// giveBack promotes the given cluster servers back to masters.
 func (s *site) giveBack(masters []*machine) {
 	for _, server := range without(masters, s.masters()) {
 		s.exits(0, s.commandsOf(restartCluster, 1)+s.commandsOf(restartCluster, 5), server.as()...)
 	}
 }
 
-// rollOut does what Kubernetes does with the manual's StatefulSet: from the last pod to the first, it
-// runs the hooks of all containers at once, stops each container after its own hook, starts the pod
-// again, and waits for nothing but its readiness probe.
+// stopHook returns the manual's stop hook for a Sentinel group or a cluster.
+func (s *site) stopHook(procedure string) string {
+	script := strings.NewReplacer("/proc/1/fd/1", "/dev/stdout", "$HOSTNAME.SERVICE", "10.0.0.1").Replace(s.commandsOf(restartPods, 1))
+	if procedure == restartCluster {
+		address := regexp.MustCompile(`REDLOCK_ADDRS=.*`)
+		script, _, _ = strings.Cut(address.ReplaceAllLiteralString(script, address.FindString(s.commandsOf(procedure, 1))), "until ")
+		script += strings.ReplaceAll(s.commandsOf(procedure, 2), "sleep 1", "pause")
+	}
+	return script
+}
+
+// rollOut imitates a Kubernetes rollout of the manual's StatefulSet. From the last pod to the first, it
+// runs all containers' hooks concurrently, stops each container after its own hook, restarts the pod,
+// and waits only for its readiness probe.
 func (s *site) rollOut(procedure string, servers []*machine) {
-	var script string
 	s.follow(restartPods,
 		func(st *step) {
 			st.says("/etc/redlock/before-stop")
 			st.typed = true
-			script = strings.NewReplacer("/proc/1/fd/1", "/dev/stdout", "$HOSTNAME.SERVICE", "10.0.0.1").Replace(st.commands)
-			if procedure == restartCluster {
-				script = s.commandsOf(procedure, 1) + s.commandsOf(procedure, 2)
-			}
 		},
 		func(st *step) {
 			st.typed = true
@@ -173,11 +181,152 @@ func (s *site) rollOut(procedure string, servers []*machine) {
 				s.t.Fatalf("want a probe and the hook of the server, and the hook of the Sentinel, in\n%s", st.commands)
 			}
 			for _, server := range slices.Backward(servers) {
-				s.replacePod(server, script, found[0][1], found[2][1])
+				s.replacePod(server, s.stopHook(procedure), found[0][1], found[2][1])
 			}
 		},
 		func(*step) { s.exits(0, s.commandsOf(procedure, 1)+s.commandsOf(procedure, 4), servers[0].as()...) },
 	)
+}
+
+// scaleToZero stops the pods permanently, from the last to the first, each after its stop hook. Only
+// the first of them can stop without waiting for the hook's limit.
+func (s *site) scaleToZero(procedure string, pairs ...string) {
+	for i, server := range slices.Backward(s.servers()) {
+		limit := "LIMIT=1"
+		if i == len(s.servers())-1 {
+			limit = "LIMIT=45" // A busy machine must not make a server seem missing.
+		}
+		output := s.exits(0, s.stopHook(procedure), slices.Concat(server.as(), pairs, []string{"LIMIT=45", limit})...)
+		if gaveUp := strings.Contains(output, "stopping anyway"); gaveUp != (i < len(s.servers())-1) {
+			s.t.Errorf("the hook of %s printed\n%s", server.name, output)
+		}
+		shutDown(s.podOf(server)...)
+	}
+}
+
+// The stop hook for independent masters lets one node stop at once, and the others after its limit.
+func TestStopHookOfIndependentMasters(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.setUp(3)
+	hook := regexp.MustCompile(`export REDLOCK_ADDRS=\S*|export REDLOCK_REPLICAS=2|.*fail_over.*`).ReplaceAllString(s.stopHook(restartGroup), "")
+	for i, n := range s.nodes {
+		output := s.exits(0, hook, append(n.as(), "LIMIT=45", "LIMIT=1")...)
+		if gaveUp := strings.Contains(output, "stopping anyway"); gaveUp != (i > 0) {
+			t.Errorf("the hook of node %d printed\n%s", i+1, output)
+		}
+		shutDown(n)
+	}
+}
+
+// If another pod stays missing, the master's stop hook hands over to the remaining replica before it gives up.
+func TestStopHookFailsOverBeforeGivingUp(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.setUpSentinel()
+	s.becomeAdmin()
+	master := s.masters()[0]
+	replicas := without(s.servers(), s.masters())
+	shutDown(s.podOf(replicas[0])...)
+	output := s.exits(0, s.stopHook(restartGroup), append(master.as(), "LIMIT=45", "LIMIT=1")...)
+	s.wantOutput(output, "stopping anyway")
+	if err := replicas[1].shows("role:master", "INFO", "replication"); err != nil {
+		t.Errorf("%v\n%s", err, output)
+	}
+}
+
+// The manual's script and its stop hook do not wait forever for a setting that only an operator can change.
+func TestRestartStopsIfMisconfigured(t *testing.T) {
+	t.Parallel()
+	for cause, harm := range map[string][]any{
+		"replica-priority 0":        {"CONFIG", "SET", "replica-priority", 0},
+		"lacks &__sentinel__:hello": {"ACL", "SETUSER", "sentinel", "resetchannels"},
+	} {
+		t.Run(cause, func(t *testing.T) {
+			t.Parallel()
+			s := newSite(t)
+			s.setUpSentinel()
+			s.becomeAdmin()
+			master, replica := s.masters()[0], without(s.servers(), s.masters())[0]
+			for _, server := range s.servers() {
+				server.must(harm...)
+			}
+			s.exits(0, s.commandsOf(restartGroup, 1)+"until redlock status --can-stop "+master.addr()+" --json | grep -q misconfigured; do sleep 0.2; done")
+			for _, server := range []*machine{replica, master} {
+				s.wantOutput(s.exits(1, s.commandsOf(restartGroup, 1)+s.commandsOf(restartGroup, 2), server.as()...), cause)
+				output := s.exits(0, s.stopHook(restartGroup), append(server.as(), "LIMIT=45", "LIMIT=1")...)
+				s.wantOutput(output, cause)
+				s.wantOutput(output, "stopping anyway")
+			}
+		})
+	}
+}
+
+// A master lists a hung replica for a minute. The cluster's stop hook hands over to the other one.
+func TestClusterStopHookSkipsHungReplica(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.setUpCluster(2)
+	s.becomeAdmin()
+	master := s.masters()[0]
+	replicas := master.must("INFO", "replication")
+	hung := s.groupedWhere(func(m *machine) bool {
+		return strings.Contains(replicas, fmt.Sprintf("slave0:ip=%s,port=%d,", m.host, m.port))
+	})[0]
+	if err := hung.cmd.Process.Signal(syscall.SIGSTOP); err != nil {
+		t.Fatal(err)
+	}
+	defer crash(hung)
+	s.exits(0, "until redlock status --can-stop "+master.addr()+" --json | grep -q missing; do sleep 0.2; done")
+	output := s.exits(0, s.stopHook(restartCluster), append(master.as(), "LIMIT=45", "LIMIT=1")...)
+	if err := master.shows("role:slave", "INFO", "replication"); err != nil {
+		t.Errorf("%v\n%s", err, output)
+	}
+}
+
+// wantOneFailedAttempt checks that the manual's script and its stop hook both stop after a failover that
+// Sentinel cannot complete. Without +client|setname, the checks cannot recognize Sentinel's connections.
+func (s *site) wantOneFailedAttempt() {
+	master := s.masters()[0]
+	for _, server := range s.servers() {
+		server.must("ACL", "SETUSER", "sentinel", "-client")
+		server.must("CLIENT", "KILL", "USER", "sentinel")
+	}
+	output := s.exits(1, s.commandsOf(restartGroup, 1)+s.commandsOf(restartGroup, 2), master.as()...)
+	s.wantOutput(output, master.addr()+" is the master again and is granting locks")
+	if demotions := strings.Count(output, "writes are paused"); demotions != 1 {
+		s.t.Errorf("got %d demotions, want 1:\n%s", demotions, output)
+	}
+
+	for _, server := range s.servers() {
+		server.must("ACL", "SETUSER", "sentinel", "+client|setname")
+		server.must("CLIENT", "KILL", "USER", "sentinel")
+	}
+	s.wantOutput(s.exits(1, s.stopHook(restartGroup), master.as()...), "nothing was changed: Sentinel cannot promote")
+}
+
+// The cluster procedure and its stop hook stop after one failover that does not complete. PING stands in
+// for a CLUSTER FAILOVER that the replica accepts and the cluster then abandons.
+func TestFailedClusterFailoverIsNotRepeated(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.setUpCluster(2)
+	s.becomeAdmin()
+	master, replica := s.masters()[0], without(s.servers(), s.masters())[0]
+	for _, c := range []struct {
+		script string
+		server *machine
+	}{
+		{s.commandsOf(restartCluster, 1) + s.commandsOf(restartCluster, 2), master},
+		{s.commandsOf(restartCluster, 1) + s.commandsOf(restartCluster, 5), replica},
+		{s.stopHook(restartCluster), master},
+	} {
+		output := s.exits(1, c.script, append(c.server.as(), "CLUSTER FAILOVER", "PING", "sleep 6", "sleep 0")...)
+		s.wantOutput(output, "the failover failed")
+		if attempts := strings.Count(output, "PONG"); attempts != 1 {
+			t.Errorf("got %d attempts, want 1:\n%s", attempts, output)
+		}
+	}
 }
 
 func (s *site) replacePod(server *machine, hook, probe, sentinelHook string) {
@@ -191,7 +340,7 @@ func (s *site) replacePod(server *machine, hook, probe, sentinelHook string) {
 	for _, sentinel := range without(pod, s.servers()) {
 		cmd := s.shell(ctx, sentinelHook, inPod...)
 		sidecars.Go(func() {
-			_ = cmd.Run() // Kubernetes stops the container however its hook ends.
+			_ = cmd.Run() // Kubernetes stops the container even if its hook fails.
 			shutDown(sentinel)
 		})
 	}
@@ -202,25 +351,25 @@ func (s *site) replacePod(server *machine, hook, probe, sentinelHook string) {
 	s.exits(0, "until "+probe+"; do sleep 0.1; done", inPod...)
 }
 
-// service is a service that gets 20 requests a second, each of which locks a key of its own. It also
-// holds long leases, and writes other data.
+// service receives 20 requests per second, each of which locks a distinct key. It also holds long-lived
+// leases, and writes other data.
 type service struct {
 	site    *site
 	leases  []*redlock.Lease
-	stop    func() // returns when all of its goroutines have ended
+	stop    func() // blocks until all of its goroutines have exited
 	timeout time.Duration
 
-	mu       sync.Mutex // guards the fields below, which count since the last report
+	mu       sync.Mutex // guards the fields below, which are reset by each report
 	requests int
 	failures []error
-	last     time.Time     // when a request last got its lock
-	gap      time.Duration // the longest time between two of these
+	last     time.Time     // when a request last acquired its lock
+	gap      time.Duration // the longest interval between two acquisitions
 }
 
 const requestInterval = 50 * time.Millisecond
 
 func (s *site) startService() *service {
-	// A request that meets a restart wait fails, and one that meets a planned failover does not.
+	// The timeout is too short to outlast a restart wait, but long enough for a planned failover.
 	v := &service{site: s, leases: s.holdLeases(), last: time.Now(), timeout: (s.maxTTL + clock.Drift(s.maxTTL)) / 2}
 	if *fullRestart {
 		v.timeout = 3 * time.Second
@@ -231,12 +380,12 @@ func (s *site) startService() *service {
 	ctx, cancel := context.WithCancel(s.t.Context())
 	var running sync.WaitGroup
 	running.Go(func() {
-		for n := 0; testbed.Sleep(ctx, requestInterval) == nil; n++ {
+		for n := 0; timing.Sleep(ctx, requestInterval); n++ {
 			running.Go(func() { v.serve(locker, fmt.Sprint("orders/request-", n)) })
 		}
 	})
 	running.Go(func() {
-		for n := 0; testbed.Sleep(ctx, 5*time.Millisecond) == nil; n++ {
+		for n := 0; timing.Sleep(ctx, 5*time.Millisecond); n++ {
 			other.Incr(ctx, strconv.Itoa(n%100))
 		}
 	})
@@ -244,14 +393,14 @@ func (s *site) startService() *service {
 		cancel()
 		running.Wait()
 		for _, lease := range v.leases {
-			_ = lease.Unlock(context.Background()) // report has said whether it was lost
+			_ = lease.Unlock(context.Background()) // report has already checked whether it was lost
 		}
 		_ = other.Close()
 	}
 	return v
 }
 
-// otherProgram returns a client of go-redis for the site's group or cluster.
+// otherProgram returns a go-redis client for the site's group or cluster.
 func (s *site) otherProgram() redis.UniversalClient {
 	options := &redis.UniversalOptions{Username: "admin", Password: "ADMIN-PASSWORD", Addrs: strings.Split(addresses(s.servers()), ",")}
 	if sentinels := s.sentinels(); len(sentinels) > 0 {
@@ -261,7 +410,7 @@ func (s *site) otherProgram() redis.UniversalClient {
 	return redis.NewUniversalClient(options)
 }
 
-// serve is one request.
+// serve handles one request.
 func (v *service) serve(locker *redlock.Locker, key string) {
 	ctx, cancel := context.WithTimeout(context.Background(), v.timeout)
 	defer cancel()
@@ -270,7 +419,8 @@ func (v *service) serve(locker *redlock.Locker, key string) {
 		v.mu.Lock()
 		v.gap, v.last = max(v.gap, time.Since(v.last)), time.Now()
 		v.mu.Unlock()
-		// A second try of the test must not hide this: an Unlock waits for as long as its lease lasts.
+		// Retrying the test must not hide this error, because Unlock waits for as long as its lease is
+		// valid.
 		if err = lease.Unlock(context.Background()); err != nil && !errors.Is(err, redlock.ErrLost) {
 			v.site.t.Errorf("%v: %v", v.site.now(), err)
 		}
@@ -283,7 +433,7 @@ func (v *service) serve(locker *redlock.Locker, key string) {
 	}
 }
 
-// report prints what has happened since the last report, and returns whether nothing has failed.
+// report logs what has happened since the last report, and reports whether everything succeeded.
 func (v *service) report(how string) bool {
 	v.site.t.Helper()
 	v.mu.Lock()

@@ -2,11 +2,11 @@ package main
 
 import "strings"
 
-// This file types the procedures that change the number of replicas.
+// This file runs the procedures that change the number of replicas.
 
-// setReplicas gives one node two replicas while clients run, and tells it so.
+// setReplicas adds two replicas to one node while clients are running, and raises the setting to match.
 func setReplicas(s *site) {
-	startWithOne(s)
+	s.open(1)
 	s.follow("Change the number of replicas",
 		func(*step) {
 			host, port, _ := strings.Cut(s.nodes[0].addr(), ":")
@@ -42,7 +42,7 @@ func leaveReplicas(s *site) {
 	)
 }
 
-// lowerReplicas lowers the setting when the replicas are gone already, and no lock can be had.
+// lowerReplicas lowers the setting after the replicas are already gone and locking is unavailable.
 func lowerReplicas(s *site) {
 	setReplicas(s)
 	crash(s.numbers(2, 3)...)

@@ -20,8 +20,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// What only the user can change ends the wait of Lock at once, with what the server said and no
-// password.
+// An error that only the user can fix makes Lock return immediately. The error includes the server's
+// message but no password.
 func TestErrorsThatOnlyTheUserCanMend(t *testing.T) {
 	t.Parallel()
 	c := start(t, testbed.Spec{Nodes: 1, Args: []string{"--maxclients", "40"}})
@@ -43,7 +43,7 @@ func TestErrorsThatOnlyTheUserCanMend(t *testing.T) {
 		l := dial(t, []string{row.addr}, brief)
 		_, err := l.Lock(ctx, row.key)
 		cancel()
-		_ = l.Close() // it would open connections again and again
+		_ = l.Close() // otherwise it would keep reconnecting
 		wantErr(t, err, redlock.ErrNoQuorum, row.says)
 		if errors.Is(err, context.DeadlineExceeded) || strings.Contains(err.Error(), "secret") {
 			t.Errorf("got %v, want it at once and without a password", err)
@@ -64,8 +64,8 @@ func TestErrorsThatOnlyTheUserCanMend(t *testing.T) {
 	unlock(t, lock(t, l, "key"))
 }
 
-// A Redis user with the rules that the error names, and a pattern for its keys, can do everything
-// with a lock.
+// A Redis user with the ACL rules that the error lists, plus a pattern for its keys, can perform every
+// lock operation.
 func TestUserWithTheRulesOfTheError(t *testing.T) {
 	t.Parallel()
 	socket := filepath.Join(t.TempDir(), "redis.sock")
@@ -104,8 +104,8 @@ func TestUserWithTheRulesOfTheError(t *testing.T) {
 	}
 }
 
-// Locks travel over TLS, between servers and clients that trust each other's certificates. After
-// the server has closed idle connections, the first try succeeds all the same.
+// Locking works over mutual TLS. The first attempt succeeds even after the server has closed idle
+// connections.
 func TestTLS(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -139,7 +139,7 @@ func TestTLS(t *testing.T) {
 		}
 		unlock(t, lease)
 		ask(t, c.Nodes()[0], "CLIENT", "KILL", "TYPE", "normal")
-		time.Sleep(100 * time.Millisecond) // so that the end of the connection has arrived
+		time.Sleep(100 * time.Millisecond) // let the client see the connection close
 	}
 	d, err := inspect.Open(addrs, with(&tls.Config{RootCAs: roots, Certificates: []tls.Certificate{own}}))
 	if err != nil {

@@ -20,36 +20,36 @@ import (
 )
 
 const (
-	// shortTTL is the MaxTTL of a site, where the manual has 10s.
+	// shortTTL replaces the manual's MaxTTL of 10s.
 	shortTTL = 2 * time.Second
-	// patience is for how long a test waits for what takes seconds on an idle machine.
+	// patience is the timeout for operations that take seconds on an idle machine.
 	patience = 2 * time.Minute
 )
 
 // site is a deployment as a reader of the manual has it: servers with the redis.conf of
-// deploy.md, a shell, and clients.
+// docs/deploy, a shell, and clients.
 type site struct {
 	t     *testing.T
-	dir   string // stands for /etc/redlock and /etc/redis, and is the shell's working directory
+	dir   string // replaces /etc/redlock and /etc/redis, and is the shell's working directory
 	began time.Time
 
-	conf     string     // redis.conf, as the steps have changed it
+	conf     string     // redis.conf, as modified by the steps so far
 	machines []*machine // the manual calls them 10.0.0.1, 10.0.0.2 and so on
-	nodes    []*machine // those whose addresses clients and the shell are given
+	nodes    []*machine // the machines that clients and the shell are configured with
 	grouped  []*machine // the servers and Sentinels of a group or a cluster, if the site has one
-	given    []string   // then the address that clients are given
-	signer   *authority // nil: no TLS
+	given    []string   // the clients' address for that group or cluster
+	signer   *authority // nil without TLS
 
 	maxTTL   time.Duration
-	program  string   // the command redlock
-	exports  []string // NAME=VALUE, beside the variables that the manual sets
+	program  string   // path of the redlock binary
+	exports  []string // NAME=VALUE, in addition to the variables that the manual sets
 	followed []string // the headings of procedures
 
-	config  redlock.Config // of clients that start
+	config  redlock.Config // for newly started clients
 	clients clients
 }
 
-// built is the command redlock of this checkout.
+// built is the redlock binary built from this checkout.
 var built = sync.OnceValues(func() (string, error) {
 	program := filepath.Join(scratch, "redlock")
 	if out, err := exec.Command("go", "build", "-o", program, "../cmd/redlock").CombinedOutput(); err != nil {
@@ -58,7 +58,7 @@ var built = sync.OnceValues(func() (string, error) {
 	return program, nil
 })
 
-// newSite returns a site at which nothing runs yet.
+// newSite returns a site with nothing running yet.
 func newSite(t *testing.T) *site {
 	t.Helper()
 	if testing.Short() {
@@ -79,7 +79,7 @@ func newSite(t *testing.T) *site {
 		t:       t,
 		dir:     dir,
 		began:   time.Now(),
-		conf:    firstBlock(t, deployPage, "conf"),
+		conf:    firstBlock(t, mastersPage, "conf"),
 		maxTTL:  shortTTL,
 		program: program,
 		config:  usual,
@@ -100,7 +100,7 @@ func (s *site) logf(format string, args ...any) {
 	s.t.Logf("%5.1fs %s", time.Since(s.began).Seconds(), fmt.Sprintf(format, args...))
 }
 
-// numbers returns the machines with these numbers, which count from 1.
+// numbers returns the machines with the given numbers, starting from 1.
 func (s *site) numbers(numbers ...int) (machines []*machine) {
 	for _, number := range numbers {
 		machines = append(machines, s.machines[number-1])
@@ -108,12 +108,12 @@ func (s *site) numbers(numbers ...int) (machines []*machine) {
 	return machines
 }
 
-// setUp starts the first machines as nodes, and types the commands of deploy.md.
+// setUp starts the first machines as nodes, and types the commands of docs/deploy.
 func (s *site) setUp(count int) {
 	s.t.Helper()
 	s.nodes = s.machines[:count]
 	startEmpty(s.nodes...)
-	commands := blocks(section(s.t, deployPage, "Independent masters"), "sh")
+	commands := blocks(read(s.t, mastersPage), "sh")
 	s.exits(0, strings.Join(commands, ""), fiveNodes, addresses(s.nodes))
 }
 
@@ -125,7 +125,7 @@ func (s *site) open(count int) {
 	s.restartClients()
 }
 
-// useTLS makes the nodes that start speak only TLS, and want certificates of their clients.
+// useTLS makes nodes started from now on require TLS and client certificates.
 func (s *site) useTLS() {
 	signer := newAuthority(s.t)
 	s.signer = &signer
@@ -135,7 +135,7 @@ func (s *site) useTLS() {
 	s.exports = append(s.exports, "REDLOCK_TLS=1", "REDLOCK_TLS_CA=ca.crt", "REDLOCK_TLS_CERT=client.crt", "REDLOCK_TLS_KEY=client.key")
 }
 
-// edit replaces a text in the redis.conf of all machines. A server reads that when it starts.
+// edit replaces text in every machine's redis.conf. It takes effect when a server next starts.
 func (s *site) edit(old, new string) {
 	s.t.Helper()
 	if !strings.Contains(s.conf, old) {
@@ -150,8 +150,8 @@ const (
 	fiveNodes  = threeNodes + ",10.0.0.4,10.0.0.5"
 )
 
-// shell returns a shell that has read the first lines of operations.md, and runs commands. It
-// replaces the given pairs of texts, and the manual's addresses, paths and times.
+// shell returns a shell that runs the opening block of operations.md and then commands. It applies the
+// given replacement pairs, and substitutes the manual's addresses, paths and durations.
 func (s *site) shell(ctx context.Context, commands string, pairs ...string) *exec.Cmd {
 	s.t.Helper()
 	pairs = append(slices.Clone(pairs),
@@ -164,14 +164,14 @@ func (s *site) shell(ctx context.Context, commands string, pairs ...string) *exe
 	pairs = append(pairs, s.groupedNames()...)
 	for i, m := range s.machines {
 		name := "10.0.0." + strconv.Itoa(i+1)
-		pairs = append(pairs, "admin "+name, "admin "+m.cli(), name, m.addr())
+		pairs = append(pairs, "admin "+name, "admin "+m.cli(), "-h "+name, "-h "+m.cli(), name, m.addr())
 	}
 	first := firstBlock(s.t, operationsPage, "sh")
 	script := strings.NewReplacer(threeNodes, addresses(s.nodes), "/etc/redlock/", s.dir+"/").Replace(first)
 	for _, variable := range s.exports {
 		script += "export " + variable + "\n"
 	}
-	// A busy machine needs more time for an answer.
+	// A busy machine needs longer timeouts.
 	script += `redlock() { verb=$1; shift; "$program" "$verb" --node-timeout=5s "$@"; }` + "\n"
 	script += strings.NewReplacer(pairs...).Replace(commands)
 
@@ -196,7 +196,7 @@ func (s *site) try(commands string, pairs ...string) (output string, code int) {
 	return string(out), cmd.ProcessState.ExitCode()
 }
 
-// exits runs commands that must exit with a code, and returns their output.
+// exits runs commands, checks their exit code, and returns their output.
 func (s *site) exits(want int, commands string, pairs ...string) string {
 	s.t.Helper()
 	output, code := s.try(commands, pairs...)
@@ -207,7 +207,7 @@ func (s *site) exits(want int, commands string, pairs ...string) string {
 	return output
 }
 
-// wantOutput checks that an output has a text, wherever its lines are broken.
+// wantOutput checks that output contains the given text, ignoring line wrapping.
 func (s *site) wantOutput(output, text string) {
 	s.t.Helper()
 	if !strings.Contains(strings.Join(strings.Fields(output), " "), text) {
@@ -227,7 +227,7 @@ func (s *site) await(what string, check func() error) {
 	}
 }
 
-// url returns the address with which a client reaches a node as the user locks.
+// url returns a node's address with the credentials of the "locks" user.
 func (s *site) url(m *machine) string {
 	url := "://locks@" + m.addr() + "?password_file=" + s.path("password")
 	if s.signer == nil {
@@ -244,7 +244,7 @@ func (s *site) urls() []string {
 	return all
 }
 
-// wantMaxTTL checks the setting that the nodes have.
+// wantMaxTTL checks the MaxTTL stored on the nodes.
 func (s *site) wantMaxTTL(want time.Duration) {
 	s.t.Helper()
 	s.wantOutput(s.exits(0, "redlock nodes --json"), fmt.Sprintf(`"max_ttl_ms":%d,`, want.Milliseconds()))

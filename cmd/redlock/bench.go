@@ -27,7 +27,10 @@ type benchFlags struct {
 	cfg       bench.Config
 	reach     connectionFlags
 	nodes     benchNodesFlag
+	zones     []string
+	setups    []bench.Setup // derived from nodes, zones and cfg.RTT
 	scenarios []string
+	repeat    int
 	callers   []int
 	faults    []string
 	asJSON    bool
@@ -59,14 +62,17 @@ func (f *benchFlags) add(flags *pflag.FlagSet) {
 	flags.Var(&f.nodes, "nodes", "kind and number of nodes to start (see below); a list such as 1,3,5 compares sizes (default 5 nodes of the first available kind)")
 	flags.DurationSliceVar(&cfg.RTT, "rtt", nil, "simulated round-trip `TIMES`: one for all nodes, or one per node")
 	flags.Lookup("rtt").DefValue = "" // or the help page says "(default [])"
-	flags.StringSliceVar(&f.scenarios, "scenarios", nil, "compare the scenarios in this `LIST`: healthy, slow, dead")
+	flags.StringArrayVar(&f.zones, "zones", nil, "start a node for each ZONE=TIME in this `LIST`; repeat the flag to compare layouts")
+	flags.StringSliceVar(&f.scenarios, "scenarios", nil, "compare the scenarios in this `LIST`: healthy, slow, dead, zone-lost")
+	flags.IntVar(&f.repeat, "repeat", 3, "`NUMBER` of runs for each row of a comparison")
+	flags.BoolVar(&cfg.Durable, "durable", false, "start durable nodes, with appendfsync always instead of everysec")
 	flags.IntVar(&cfg.Workers, "workers", 64, "`NUMBER` of goroutines that lock in each process")
 	flags.IntSliceVar(&f.callers, "callers", nil, "run once for each of these `NUMBERS` of workers (see below)")
 	flags.IntVar(&cfg.Processes, "processes", 1, "`NUMBER` of client processes")
 	flags.StringVar((*string)(&cfg.Keys), "keys", "distinct", "which `KEYS` to lock; see below")
 	flags.Float64Var(&cfg.Rate, "rate", 0, "target rate in `LOCKS` per second (default unlimited)")
 	flags.Var(&boundedFlag{&cfg.Hold, 0, time.Hour}, "hold", "how long to hold each lock")
-	flags.Var(&boundedFlag{&cfg.Duration, 100 * time.Millisecond, 24 * time.Hour}, "duration", "how long to measure each setup")
+	flags.Var(&boundedFlag{&cfg.Duration, 100 * time.Millisecond, 24 * time.Hour}, "duration", "how long each run measures")
 	flags.Var(&boundedFlag{&cfg.TTL, 10 * time.Millisecond, time.Hour}, "ttl", "time to live of each lock")
 	flags.BoolVar(&cfg.Plain, "plain", false, plainUsage)
 	flags.StringArrayVar(&f.faults, "fault", nil, "inject a `FAULT` such as kill:2@5s+3s; can be repeated")
@@ -110,6 +116,9 @@ func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
 	}
 	if cfg.Existing, err = f.reach.given(cmd, &cfg.Nodes, "max-ttl", "deployment"); err != nil {
 		return err
+	}
+	if cfg.Durable && (len(cfg.Existing) > 0 || cfg.Nodes.Layout != testbed.Independent || cfg.Nodes.Kind == testbed.Embedded) {
+		return errors.New("--durable works only on independent docker or process nodes that bench starts")
 	}
 	if len(cfg.Existing) == 0 {
 		cfg.MaxTTL = cfg.TTL // restarted nodes wait that long
@@ -160,6 +169,11 @@ func nodeFaults(texts []string) ([]testbed.Fault, error) {
 
 // run measures one setup or compares several, and prints the result.
 func (f *benchFlags) run(cmd *cobra.Command) (err error) {
+	if f.path != "" {
+		if err := checkWritable(f.path); err != nil {
+			return fmt.Errorf("--page: %w", err)
+		}
+	}
 	cfg := f.cfg
 	cfg.Notify = benchProgress(cmd.ErrOrStderr(), cfg.Duration)
 	var result interface {
@@ -170,7 +184,7 @@ func (f *benchFlags) run(cmd *cobra.Command) (err error) {
 	case len(f.callers) > 0:
 		result, err = bench.RunCurve(cmd.Context(), cfg, f.callers)
 	case f.compares():
-		result, err = bench.Compare(cmd.Context(), cfg, f.nodes.sizes, f.wantedScenarios())
+		result, err = bench.Compare(cmd.Context(), cfg, f.setups, f.wantedScenarios(), f.repeat)
 	default:
 		result, err = bench.Run(cmd.Context(), cfg)
 	}
@@ -179,19 +193,34 @@ func (f *benchFlags) run(cmd *cobra.Command) (err error) {
 		return err
 	}
 	page := result.Page()
-	if err := result.Problem(); err != nil {
-		page.Warnings = strings.Split(err.Error(), "\n")
-	}
 	if f.asJSON {
 		err = json.NewEncoder(cmd.OutOrStdout()).Encode(result)
 	} else {
 		_, err = io.WriteString(cmd.OutOrStdout(), bench.Text(page))
 	}
 	if f.path != "" {
+		if problem := result.Problem(); problem != nil { // The terminal shows it as the command's error.
+			page.Warnings = append(page.Warnings, strings.Split(problem.Error(), "\n")...)
+		}
 		var html strings.Builder
 		err = errors.Join(err, page.Write(&html), os.WriteFile(f.path, []byte(html.String()), 0o666))
 	}
 	return errors.Join(err, result.Problem())
+}
+
+// checkWritable returns an error if a file cannot be written at path. It leaves the path as it was.
+func checkWritable(path string) error {
+	if created, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o666); err == nil {
+		return errors.Join(created.Close(), os.Remove(path))
+	}
+	if info, err := os.Stat(path); err == nil && info.Mode()&os.ModeNamedPipe != 0 {
+		return nil // Closing a pipe would end its reader's input.
+	}
+	existing, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o666)
+	if err != nil {
+		return err
+	}
+	return existing.Close()
 }
 
 // benchProgress prints events. On a terminal it also updates a status line with the latest figures,

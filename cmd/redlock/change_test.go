@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// The only node of a deployment must not lose its data during a change, and the operator is told.
+// A single-node deployment must not lose its data during a change, and the operator is warned about
+// this.
 func TestChangeOfOneNode(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.must("init", "-a", "d")
@@ -15,13 +16,13 @@ func TestChangeOfOneNode(t *testing.T) {
 	})
 }
 
-// Clients with a longer MaxTTL follow the nodes, but init does not seem to have set that.
+// Clients with a longer MaxTTL follow the nodes, but init must not appear to have applied that value.
 func TestInitWithAnotherMaxTTL(t *testing.T) {
 	inWorld(t, func(w *world) {
 		const advice = "already configured with MaxTTL 10s, not 30s: to change it, run redlock nodes set --max-ttl 30s"
 		w.expect(w.run("init", "--max-ttl", "30s", "--durable"), exitFail, advice)
 		w.expect(w.run("init", "--max-ttl", "5s"), exitFail, "MaxTTL 10s, not 5s")
-		w.expect(w.run("doctor"), exitPass, "grants no locks for 12s after a restart") // they are not durable
+		w.expect(w.run("doctor"), exitPass, "grants no locks for 12s after a restart") // the nodes are not durable
 		w.expect(w.run("init", "--max-ttl", "10s"), exitPass)
 		w.expect(w.run("init"), exitPass)
 		t.Setenv("REDLOCK_MAX_TTL", "30s")
@@ -30,7 +31,7 @@ func TestInitWithAnotherMaxTTL(t *testing.T) {
 	}, "--max-ttl", "10s")
 }
 
-// doctor calls each server by its name.
+// doctor identifies each server by its product name.
 func TestDoctorNamesValkey(t *testing.T) {
 	inWorld(t, func(w *world) {
 		for _, n := range w.nodes {
@@ -42,7 +43,8 @@ func TestDoctorNamesValkey(t *testing.T) {
 	})
 }
 
-// Without a terminal, a change asks nobody. Its first line says what it does.
+// Without a terminal, a change does not prompt for confirmation. Its first line of output describes
+// the change.
 func TestChangeInAScript(t *testing.T) {
 	inWorld(t, func(w *world) {
 		o := w.run("nodes", "set", "d")
@@ -53,7 +55,8 @@ func TestChangeInAScript(t *testing.T) {
 	})
 }
 
-// A ticket outlives nodes that lose their data one after the other, if a probe asks for each.
+// A ticket survives the nodes losing their data one after another, provided that a readiness probe
+// runs for each node.
 func TestReadyRefills(t *testing.T) {
 	inWorld(t, func(w *world) {
 		ticket := w.must("lock", "--for", "1h", "deploy")

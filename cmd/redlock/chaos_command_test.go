@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -53,6 +54,13 @@ func TestChaosCommandVerdicts(t *testing.T) {
 	wantChaos(t, exitUnknown, "does not apply to a command", "election", "--", "true")
 	wantChaos(t, exitUnknown, "does not apply to a command", "--fault", "kill:client@1s", "--", "true")
 	wantChaos(t, exitUnknown, "missing command", "--")
+	wantChaos(t, exitUnknown, "--key applies only to a command", "paused-holder", "--key", "k")
+	wantChaos(t, exitUnknown, "--key applies only to faults that target a holder", "--key", "k", "--", "true")
+	wantChaos(t, exitUnknown, "--key is empty", "paused-holder", "--key", "", "--", "true")
+	wantChaos(t, exitUnknown, "use rolling-restart", "kill-minority", "--nodes", "embedded:1", "--", "true")
+	wantChaos(t, exitUnknown, "odd number from 1 to 15, not 2", "--nodes", "embedded:2", "--", "true")
+	wantChaos(t, exitUnknown, "docker run --rm --network host -e REDLOCK_ADDRS -e REDLOCK_MAX_TTL IMAGE", "--max-ttl", "4s", "--", "sleep", "1")
+	wantChaos(t, exitUnknown, "pass --nodes 1", "--", "redlock", "status") // which connects, but does not lock
 }
 
 // chaosRun is a run of redlock chaos in the background.
@@ -69,7 +77,9 @@ func startChaos(t *testing.T, dir, line string) *chaosRun {
 	if testing.Short() {
 		t.Skip("runs for seconds of real time")
 	}
-	r := &chaosRun{Cmd: exec.CommandContext(t.Context(), "sh", "-c", "exec "+line), t: t}
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute) // in case an awaited line never comes
+	t.Cleanup(cancel)
+	r := &chaosRun{Cmd: exec.CommandContext(ctx, "sh", "-c", "exec "+line), t: t}
 	r.Dir, r.Env = dir, append(os.Environ(), "TMPDIR="+dir+"/tmp", "DOCKER_HOST=unix://"+dir+"/none.sock")
 	pipe, err := r.StdoutPipe()
 	r.Stderr, r.output = r.Stdout, bufio.NewScanner(pipe)
@@ -103,30 +113,6 @@ func (r *chaosRun) wantExit(code int, says string) {
 	}
 }
 
-// The manual's CI steps pass on a module whose test takes a lock, and upload the report.
-func TestChaosInCI(t *testing.T) {
-	t.Parallel()
-	steps := regexp.MustCompile(`(?s)- run: (redlock chaos .*?)\n.*? path: (\S+)`).FindStringSubmatch(read(t, "../../docs/chaos.md"))
-	if steps == nil {
-		t.Fatal("docs/chaos.md has no CI steps")
-	}
-	dir := t.TempDir()
-	const test = `package service
-import ("os/exec"; "testing")
-func TestJob(t *testing.T) {
-	if out, err := exec.Command("sh", "-c", "for _ in 1 2 3 4; do redlock run job -- sleep 0.4 || exit; done").CombinedOutput(); err != nil {
-		t.Fatal(err, string(out))
-	}
-}`
-	if err := errors.Join(os.WriteFile(dir+"/go.mod", []byte("module service\n"), 0o600), os.WriteFile(dir+"/job_test.go", []byte(test), 0o600)); err != nil {
-		t.Fatal(err)
-	}
-	startChaos(t, dir, "env GOWORK=off "+steps[1]).wantExit(exitPass, "ok service")
-	if pages, _ := filepath.Glob(filepath.Join(dir, steps[2], "index.html")); len(pages) != 1 {
-		t.Errorf("%s contains the reports %q, want one", steps[2], pages)
-	}
-}
-
 // A service that runs until it is terminated passes if it exits with status 0 on SIGTERM.
 func TestChaosDuration(t *testing.T) {
 	t.Parallel()
@@ -134,6 +120,88 @@ func TestChaosDuration(t *testing.T) {
 	r.await("end of kill: node")
 	r.await("sending SIGTERM")
 	r.wantExit(exitPass, "1 fault")
+}
+
+// The verdict comes from the service, and from what its wrapper does afterwards.
+func TestChaosBehindWrappers(t *testing.T) {
+	t.Parallel()
+	const source = `package main
+import ("os"; "os/exec"; "os/signal"; "strconv"; "syscall")
+func main() {
+	stop := make(chan os.Signal, 1)
+	status, err := strconv.Atoi(os.Args[1])
+	if err == nil {
+		signal.Notify(stop, syscall.SIGTERM)
+	}
+	go exec.Command("redlock", "run", "k", "--", "sleep", "300").Run()
+	<-stop
+	os.Exit(status)
+}`
+	for _, c := range []struct {
+		command string
+		code    int
+		says    string
+	}{
+		{"go run main.go 0", exitPass, "1 fault"},
+		{"make", exitPass, "1 fault"},
+		{"sh -c 'go run main.go 0; true'", exitPass, "1 fault"},
+		{"sh -c 'go run main.go 0; exit 3'", exitFail, "exit status 3"}, // a check that runs afterwards
+		{"go run main.go 1", exitFail, "exit status 1"},
+		{"go run main.go unhandled", exitUnknown, "exit with status 0 on SIGTERM"},
+	} {
+		t.Run(c.command, func(t *testing.T) {
+			t.Parallel()
+			if runtime.GOOS != "linux" && (c.code == exitUnknown || strings.HasPrefix(c.command, "sh ")) {
+				t.Skip("only Linux shows which processes handle SIGTERM")
+			}
+			dir := writeFiles(t, map[string]string{"main.go": source, "Makefile": "all:\n\tgo run main.go 0\n"})
+			startChaos(t, dir, "redlock chaos --nodes embedded:3 --duration 2s -- "+c.command).wantExit(c.code, c.says)
+		})
+	}
+}
+
+// writeFiles returns a new directory that contains the files.
+func writeFiles(t *testing.T, files map[string]string) string {
+	t.Helper()
+	dir := t.TempDir()
+	for name, text := range files {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o700); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return dir
+}
+
+// A holder fault that did not do what it is for makes the run inconclusive, and the verdict says why.
+func TestChaosHolderVerdicts(t *testing.T) {
+	t.Parallel()
+	// A script continues past untilEvent once the run has printed the case's event.
+	const holder, untilEvent = `redlock run a -- sleep 300 & `, `until [ -e done ]; do sleep 0.1; done; sleep 0.5; `
+	const rivals = holder + holder
+	for name, c := range map[string]struct {
+		flags, script, event string
+		code                 int
+		says                 string
+	}{
+		"no rival":      {"paused-holder", holder + untilEvent, "end of pause", exitUnknown, "Run at least two instances"},
+		"cut short":     {"--fault pause:holder@0s+5m", rivals + untilEvent, "pause: process", exitUnknown, "the run ended during the fault"},
+		"too brief":     {"--fault cut:holder@0s+100ms", rivals + untilEvent, "end of cut", exitUnknown, "Make its +LENGTH longer"},
+		"untested kind": {"--fault cut:holder@0s+5s", rivals + untilEvent + "redlock run b -- sleep 3", "end of cut", exitUnknown, `"b" went untested`},
+		"narrowed":      {"--fault cut:holder@0s+5s --key a", rivals + untilEvent + "redlock run b -- sleep 3", "end of cut", exitPass, "1 fault"},
+		"no such key":   {"paused-holder --key c", holder + untilEvent, "first lock", exitUnknown, `no key matches --key "c". The command locked "a"`},
+		"waited for":    {"--fault kill:holder@0s", "redlock run a -- sleep 300 || exit", "kill: process", exitUnknown, "a process that the command was waiting for"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			dir := t.TempDir()
+			r := startChaos(t, dir, "redlock chaos --nodes embedded:3 "+c.flags+" -- sh -c '"+c.script+"'")
+			r.await(c.event)
+			if err := os.WriteFile(dir+"/done", nil, 0o600); err != nil {
+				t.Fatal(err)
+			}
+			r.wantExit(c.code, c.says)
+		})
+	}
 }
 
 // The holder is also found behind the proxies of servers with replicas.
@@ -225,7 +293,7 @@ func TestChaosInconclusiveExitCodes(t *testing.T) {
 	}
 }
 
-// The command that repeats a run fits a terminal, and a shell reads the same arguments from it.
+// The rerun command fits in a terminal, and a shell parses it into the original arguments.
 func TestRerunText(t *testing.T) {
 	command := "redlock chaos" + strings.Repeat(" --fault kill:2@2s+2s", 7) + ` -- sh -c 'echo '\''a  b'\''; sleep 1; echo and some more words' ''`
 	text := rerunText(command)

@@ -22,7 +22,7 @@ func fits(t *testing.T, text string) {
 	}
 }
 
-// The demo tells what clients and faults do, in plain words.
+// The demo narrates the clients' actions and the faults in plain words.
 func TestStory(t *testing.T) {
 	var out strings.Builder
 	s := &story{out: &out, nodes: testbed.Spec{Kind: testbed.Process, Nodes: 5}}

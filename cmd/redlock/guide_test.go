@@ -16,8 +16,8 @@ import (
 	"testing"
 )
 
-// The service of the guide passes the guide's tests, and prints what the guide shows. After SIGTERM
-// it finishes the request that is under way, and exits with 0.
+// The service in the guide passes the guide's tests and prints the output shown there. On SIGTERM it
+// finishes the request in progress and exits with code 0.
 func TestGuide(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds and runs a service")
@@ -46,7 +46,7 @@ func TestGuide(t *testing.T) {
 	if len(files) != 2 || strings.Count(guide, "```go\n") != 2 {
 		t.Fatalf("got the files %v, want a program, its tests, and no other Go code", files)
 	}
-	// The go command runs in this module, which stands for the reader's.
+	// The go command runs in this module, which stands in for the reader's module.
 	program := filepath.Join(dir, "orders")
 	for _, args := range [][]string{{"test", files[0], files[1]}, {"build", "-o", program, files[0]}} {
 		if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {

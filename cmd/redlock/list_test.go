@@ -18,7 +18,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// A search that takes long says how far it has come; a short one says nothing.
+// A long scan reports its progress, and a short one prints nothing.
 func TestListShowsProgress(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.must("lock", "deploy")
@@ -49,7 +49,7 @@ func TestListShowsProgress(t *testing.T) {
 	})
 }
 
-// What is listed again and again fits the terminal, and keeps its last line.
+// The output of list --watch fits the terminal and keeps its last line.
 func TestFit(t *testing.T) {
 	for text, want := range map[string]string{"a\nb\nlast\n": "a\nb\nlast\n", "a\nb\nc\nd\nlast\n": "a\n... 3 more lines\nlast\n"} {
 		if got := fit(text, 4); got != want {
@@ -58,7 +58,7 @@ func TestFit(t *testing.T) {
 	}
 }
 
-// A lock that one node has missed is still shown, and freed by force, while another node is down.
+// A lock that one node missed is still listed, and can be force-unlocked, while another node is down.
 func TestListOfAnUnclearLock(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.nodes[0].SetFault(memory.Cut)
@@ -71,8 +71,8 @@ func TestListOfAnUnclearLock(t *testing.T) {
 	})
 }
 
-// spread lets a process share the keys bots/0, bots/1 and so on. Its function fails for those in
-// failing.
+// spread starts a process that calls Spread on the keys bots/0, bots/1 and so on. Its function fails
+// for the keys in failing.
 func (w *world) spread(name string, keys int, failing ...string) {
 	d, err := inspect.Dialer(w.dial).Open([]string{"a", "b", "c"}, redlock.Config{Name: name, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
@@ -99,11 +99,11 @@ func (w *world) spread(name string, keys int, failing ...string) {
 	})
 }
 
-// The locks of a prefix that processes share are summed up.
+// Listing a Spread prefix prints a summary per process.
 func TestListSumsUp(t *testing.T) {
 	for name, c := range map[string]struct {
 		given func(w *world)
-		want  string // the beginning of the text
+		want  string // a prefix of the output
 	}{
 		"many keys": {func(w *world) { w.spread("web-2", 40); w.spread("web-1", 40) }, `40 keys listed, 0 without an owner, 0 failing
   20  web-1
@@ -148,7 +148,7 @@ Warning:  these processes have different lists, so their shares may be unequal.
 	}
 }
 
-// With --json, and for a pattern, the list has each lock of a prefix that processes share.
+// With --json or a pattern, every lock under a Spread prefix is listed.
 func TestListOfManySharedKeys(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.spread("web-1", 20, "7")

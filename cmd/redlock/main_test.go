@@ -32,16 +32,16 @@ func TestMain(m *testing.M) {
 		verb, _, err := newRoot().Find(os.Args[1:])
 		tries := verb.Name() != setVerb && verb.Name() != spreadVerb && (verb.Name() != "run" || slices.Contains(os.Args, "-n"))
 		if err == nil && tries && verb.Flags().Lookup("node-timeout") != nil {
-			os.Args = slices.Insert(os.Args, 2, "--node-timeout=5s") // what a script gives counts more
+			os.Args = slices.Insert(os.Args, 2, "--node-timeout=5s") // a script's own value takes precedence
 		}
 		main()
 	}})
 }
 
-// Every script in testdata does what it says.
+// TestScripts runs every script in testdata.
 func TestScripts(t *testing.T) {
 	scripts, _ := filepath.Glob("testdata/*.txtar")
-	if testing.Short() { // The other scripts wait for seconds of real time.
+	if testing.Short() { // The other scripts take seconds of real time.
 		scripts = nil
 		for _, name := range []string{"doctor", "frame", "init", "status", "values"} {
 			scripts = append(scripts, "testdata/"+name+".txtar")
@@ -60,7 +60,7 @@ func TestScripts(t *testing.T) {
 			return exec.Command("/usr/bin/python3", "-c", "import redis").Run() == nil, nil
 		},
 		Setup: func(env *testscript.Env) error {
-			env.Values[nodesKey{}] = make([]*testbed.Bed, 1)
+			env.Values[bedsKey{}] = make([]*testbed.Bed, 1)
 			clients, err := filepath.Abs("testdata/clients")
 			env.Setenv("CLIENTS", clients)
 			return err
@@ -68,7 +68,7 @@ func TestScripts(t *testing.T) {
 	})
 }
 
-// Every help page has the same parts, and fits a terminal of 80 columns.
+// Every help page has the same sections and fits in 80 columns.
 func TestPages(t *testing.T) {
 	var check func(verb *cobra.Command, parts ...string)
 	check = func(verb *cobra.Command, parts ...string) {
@@ -100,7 +100,7 @@ func TestPages(t *testing.T) {
 	}
 	for _, verb := range newRoot().Commands() {
 		parts := []string{"Usage:\n    redlock " + verb.Name(), "\nExit codes:\n    0", "\nExample:\n    $ redlock " + verb.Name()}
-		if verb.Name() == "completion" || verb.Name() == "help" { // cobra's own
+		if verb.Name() == "completion" || verb.Name() == "help" { // built into cobra
 			parts = []string{"Usage:\n"}
 		}
 		check(verb, parts...)
@@ -120,11 +120,11 @@ func output(t *testing.T, ctx context.Context, args ...string) (code int, text s
 	return code, out.String()
 }
 
-// No verb repeats the password of an address that is malformed or in a wrong place.
+// No subcommand echoes the password in a malformed or misplaced address.
 func TestMistypedPasswords(t *testing.T) {
 	t.Chdir(t.TempDir())
 	ended, cancel := context.WithCancel(t.Context())
-	cancel() // for verbs that start nodes of their own
+	cancel() // so that subcommands do not start their own nodes
 	for _, address := range []string{`redis://:top"` + secret + "@127.0.0.1:x", "locks:" + secret + "@127.0.0.1:x"} {
 		for _, verb := range newRoot().Commands() {
 			if verb.Hidden {
@@ -144,7 +144,8 @@ func TestMistypedPasswords(t *testing.T) {
 	}
 }
 
-// No verb that uses a user's nodes repeats a password that they refuse, or that cannot be read.
+// No subcommand that uses existing nodes echoes a password that the nodes reject or that cannot be
+// read.
 func TestRefusedPasswords(t *testing.T) {
 	node := miniredis.RunT(t)
 	node.RequireUserAuth("locks", "right")

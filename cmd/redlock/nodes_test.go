@@ -17,11 +17,11 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// nodesKey is where a script keeps its nodes.
-type nodesKey struct{}
+// bedsKey is where a script keeps its nodes.
+type bedsKey struct{}
 
-// startNodes N [KIND]: has so many new nodes, by default in memory, which REDLOCK_ADDRS names, and
-// NODE0, NODE1, … one by one.
+// startNodes N [KIND] starts N nodes, in memory by default. It sets REDLOCK_ADDRS to all their
+// addresses, and NODE0, NODE1, … to one each.
 func startNodes(ts *testscript.TestScript, neg bool, args []string) {
 	args = append(args, string(testbed.Embedded))
 	count, err := strconv.Atoi(args[0])
@@ -47,7 +47,7 @@ func downNode(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Check(started(ts)[0].Nodes()[i].Kill(context.Background()))
 }
 
-// tellNode INDEX COMMAND...: has the node carry a command out.
+// tellNode INDEX COMMAND...: runs a Redis command on the node.
 func tellNode(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) < 2 {
 		ts.Fatalf("usage: tell INDEX COMMAND...")
@@ -67,7 +67,7 @@ func tellNode(ts *testscript.TestScript, neg bool, args []string) {
 	}
 }
 
-// codeOf CODE COMMAND...: the command ends with this exit code, as a shell shows it.
+// codeOf CODE COMMAND...: checks the command's exit code, as a shell would report it.
 func codeOf(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) < 2 {
 		ts.Fatalf("usage: code CODE COMMAND...")
@@ -96,7 +96,7 @@ func holdKey(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Check(err)
 }
 
-// started returns where the script keeps its nodes.
+// started returns the slot that holds the script's nodes.
 func started(ts *testscript.TestScript) []*testbed.Bed {
-	return ts.Value(nodesKey{}).([]*testbed.Bed)
+	return ts.Value(bedsKey{}).([]*testbed.Bed)
 }

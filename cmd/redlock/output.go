@@ -13,16 +13,16 @@ import (
 	"github.com/quorumlock/quorumlock/internal/logqueue"
 )
 
-// A write blocks when nobody reads a pipe, or a terminal is stopped. This file sees to it that no
-// subcommand is stuck there while it has something to clean up.
+// A write blocks if nobody is reading the pipe or the terminal is stopped. This file ensures that a
+// subcommand cannot get stuck in such a write while it has cleanup to do.
 
 var errNotRead = errors.New("interrupted while the output was blocked")
 
-// write writes text to w. When ctx has ended, it waits one more second; then the write may
-// still be under way.
+// write writes text to w. After ctx is canceled, it waits one more second and then returns, even if
+// the write is still in progress.
 func write(ctx context.Context, w io.Writer, text []byte) error {
 	done := make(chan error, 1)
-	go func() { // it ends with the write, or with the process
+	go func() { // runs until the write returns or the process exits
 		_, err := w.Write(text)
 		done <- err
 	}()
@@ -39,18 +39,18 @@ func write(ctx context.Context, w io.Writer, text []byte) error {
 	}
 }
 
-// outputKind says whether what is written to an output can reach anybody.
+// outputKind indicates whether data written to an output can be read by anyone.
 type outputKind int
 
 const (
 	usableOutput outputKind = iota
-	nullOutput              // it was redirected to the null device
-	closedOutput            // it was closed when the process began
+	nullOutput              // redirected to the null device
+	closedOutput            // already closed when the process started
 )
 
 // discards returns the kind of w. A write to a closed standard output does not fail, because Go's
-// runtime opens the null device in its place. It opens that for reading too, which a shell does
-// not.
+// runtime opens the null device in its place. The runtime opens it read-write, whereas a shell
+// redirection opens it write-only.
 func discards(w io.Writer) outputKind {
 	f, isFile := w.(*os.File)
 	if !isFile {
@@ -67,10 +67,11 @@ func discards(w io.Writer) outputKind {
 	return nullOutput
 }
 
-// maxMessages is how many lines may wait for a standard error that blocks.
+// maxMessages is the maximum number of lines to queue while standard error is blocked.
 const maxMessages = 64
 
-// messages is the standard error of a subcommand that is at work. It is safe for concurrent use.
+// messages wraps the standard error of a running subcommand so that it cannot block indefinitely. It
+// is safe for concurrent use.
 type messages struct{ queue *logqueue.Queue[string] }
 
 func newMessages(w io.Writer) messages {
@@ -80,9 +81,9 @@ func newMessages(w io.Writer) messages {
 	})}
 }
 
-// Write waits up to a second until text is written, so that a question appears before its answer is
-// read, and messages keep their order with the standard output. Write never fails, because nothing
-// depends on a message.
+// Write waits up to a second for text to be written, so that a prompt appears before its answer is
+// read and messages stay in order with standard output. It never fails, because nothing depends on a
+// message being delivered.
 func (m messages) Write(text []byte) (int, error) {
 	m.queue.Add(string(text))
 	m.queue.Flush()

@@ -7,15 +7,16 @@ import (
 	"golang.org/x/term"
 )
 
-// palette colours text for a terminal; the zero palette leaves it as it is.
+// palette colors text for a terminal. The zero palette leaves text unchanged.
 type palette struct{ on bool }
 
-// paletteFor returns colours for a terminal without NO_COLOR (https://no-color.org) and TERM=dumb.
+// paletteFor returns a palette that uses color if w is a terminal, unless NO_COLOR
+// (https://no-color.org) is set or TERM is dumb.
 func paletteFor(w io.Writer) palette {
 	return palette{isTerminal(w) && os.Getenv("NO_COLOR") == ""}
 }
 
-// isTerminal reports whether w is a terminal on which lines can be drawn again.
+// isTerminal reports whether w is a terminal that supports redrawing lines.
 func isTerminal(w io.Writer) bool {
 	f, ok := w.(*os.File)
 	return ok && term.IsTerminal(int(f.Fd())) && os.Getenv("TERM") != "dumb"
@@ -35,7 +36,7 @@ func (p palette) faint(s string) string { return p.paint("2", s) }
 func (p palette) good(s string) string  { return p.paint("32", s) }
 func (p palette) bad(s string) string   { return p.paint("31", s) }
 
-// actor colours what belongs to one of several actors.
+// actor colors s according to which actor it belongs to.
 func (p palette) actor(number int, s string) string {
 	return p.paint([]string{"36", "35", "33", "34"}[number%4], s)
 }

@@ -20,13 +20,13 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 )
 
-// releasedFile lists the verbs, flags and JSON fields that scripts rely on. testdata/released.txtar
-// has exit codes and variables.
+// releasedFile lists the subcommands, flags and JSON fields that scripts rely on.
+// testdata/released.txtar covers exit codes and environment variables.
 const releasedFile = "testdata/released.list"
 
 var updateReleased = flag.Bool("released", false, "write "+releasedFile+", for a release")
 
-// Scripts for the released command find every verb, flag and JSON field that they use.
+// Every subcommand, flag and JSON field of the released command still exists.
 func TestReleasedCommand(t *testing.T) {
 	have := map[string]bool{}
 	listVerb(newRoot(), have)
@@ -73,9 +73,9 @@ func TestReleasedCommand(t *testing.T) {
 	}
 }
 
-// listVerb adds a verb, its flags with their defaults, and the verbs below it.
+// listVerb adds a subcommand, its flags and their defaults, and its own subcommands to have.
 func listVerb(verb *cobra.Command, have map[string]bool) {
-	if verb.Hidden && *updateReleased { // no script has been told of it
+	if verb.Hidden && *updateReleased { // hidden subcommands are not part of the public interface
 		return
 	}
 	have[verb.CommandPath()] = true
@@ -83,7 +83,7 @@ func listVerb(verb *cobra.Command, have map[string]bool) {
 		for _, name := range []string{"--" + f.Name, "-" + f.Shorthand} {
 			switch {
 			case name == "-":
-			case f.NoOptDefVal != "": // it needs no value
+			case f.NoOptDefVal != "": // the flag takes no value
 				have[verb.CommandPath()+" "+name] = true
 			default:
 				have[fmt.Sprintf("%s %s VALUE, by default %q", verb.CommandPath(), name, f.DefValue)] = true
@@ -95,7 +95,7 @@ func listVerb(verb *cobra.Command, have map[string]bool) {
 	}
 }
 
-// fill sets every field that JSON can show, so that none is left out for being empty.
+// fill sets every field that can appear in JSON, so that none is omitted for being empty.
 func fill(v reflect.Value, within []reflect.Type) {
 	if !v.CanSet() || slices.Contains(within, v.Type()) {
 		return
@@ -112,7 +112,7 @@ func fill(v reflect.Value, within []reflect.Type) {
 		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
 		fill(v.Index(0), within)
 	case reflect.Map:
-		if v.Type().Key().Kind() != reflect.String { // JSON shows something else
+		if v.Type().Key().Kind() != reflect.String { // such maps are encoded differently
 			return
 		}
 		value := reflect.New(v.Type().Elem()).Elem()
@@ -134,7 +134,7 @@ func fill(v reflect.Value, within []reflect.Type) {
 	}
 }
 
-// listFields adds the path and the type of every value.
+// listFields adds the path and type of every value to have.
 func listFields(path string, value any, have map[string]bool) {
 	switch value := value.(type) {
 	case map[string]any:
@@ -143,7 +143,7 @@ func listFields(path string, value any, have map[string]bool) {
 		}
 	case []any:
 		listFields(path+"[]", value[0], have)
-	case nil: // a slot has no slots
+	case nil: // a recursive field, such as the slots of a slot
 	default:
 		have[fmt.Sprintf("%s %T", path, value)] = true
 	}

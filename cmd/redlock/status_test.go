@@ -1,6 +1,8 @@
 package main
 
 import (
+	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -19,6 +21,9 @@ func TestCanStop(t *testing.T) {
 		w.nodes[1].Restart(true)
 		w.expect(w.run("status", "--can-stop", "a"), exitFail, "must keep running: b:6379")
 		w.expect(w.run("status", "--can-stop", "a", "--json"), exitFail, `"addr":"a:6379","ready":false`)
+		if r := w.run("status", "--can-stop", "a", "--json"); strings.Contains(fmt.Sprint(r), "missing") {
+			w.Errorf("a node in its restart wait counts as missing: %v", r)
+		}
 		w.expect(w.run("status", "--can-stop", "b"), exitPass, "can be stopped now")
 		time.Sleep(time.Minute) // b's restart wait
 		w.expect(w.run("status", "--can-stop", "a"), exitPass, "can be stopped now")

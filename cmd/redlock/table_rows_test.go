@@ -12,10 +12,10 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file has what the rows of TestTable do. Each function checks what only its operation
-// returns.
+// This file implements the operations that form the rows of TestTable. Each function checks only the
+// results that are specific to its operation.
 
-// got keeps the lease of the process.
+// got records the lease that the process acquired.
 func (c *cell) got(lease *redlock.Lease, err error) error {
 	if err == nil {
 		c.lease = lease
@@ -24,7 +24,7 @@ func (c *cell) got(lease *redlock.Lease, err error) error {
 	return err
 }
 
-// gotTicket keeps a ticket that was asked for at the time began, and is good for d.
+// gotTicket records a ticket that was requested at began and is valid for d.
 func (c *cell) gotTicket(text string, began time.Time, d time.Duration) {
 	c.ticket = text
 	c.until = began.Add(d)
@@ -39,7 +39,7 @@ func acquire(c *cell) error {
 	return c.got(c.locker().Semaphore(tableKey, 1).Acquire(c.within(waitTime)))
 }
 
-// gotToRead keeps the lease of the process, which is a reader.
+// gotToRead records the read lease that the process acquired.
 func (c *cell) gotToRead(lease *redlock.Lease, err error) error {
 	if err == nil {
 		c.lease = lease
@@ -61,7 +61,7 @@ func rdo(c *cell) error {
 	})
 }
 
-// work is what a holder does: nobody else gets the lock meanwhile.
+// work is the holder's critical section. It checks that nobody else can acquire the lock.
 func (c *cell) work(ctx context.Context) error {
 	c.lease = redlock.FromContext(ctx)
 	c.newHolder(c.lease.Fence())
@@ -107,15 +107,16 @@ func holder(c *cell) error {
 	return err
 }
 
-// spreadTableKey calls Spread with a list that has only tableKey.
+// spreadTableKey calls Spread with a list that contains only tableKey.
 func spreadTableKey(ctx context.Context, l *redlock.Locker, fn func(ctx context.Context) error) error {
 	prefix, key := path.Split(tableKey)
 	list := func(context.Context) ([]string, error) { return []string{key}, nil }
 	return l.Spread(ctx, prefix, list, func(ctx context.Context, _ string) error { return fn(ctx) })
 }
 
-// spread shares the key until its function has run once. A rival that shares it leaves meanwhile.
-// Spread only logs why it gets no key: so the error is that of a check of the nodes.
+// spread calls Spread on the key until its function has run once. If a rival is sharing the key, the
+// rival leaves in the meantime. Spread only logs why it cannot get a key, so the returned error comes
+// from checking the nodes.
 func spread(c *cell) error {
 	if c.rivalLeaves != nil {
 		time.AfterFunc(waitTime, c.rivalLeaves)
@@ -128,7 +129,7 @@ func spread(c *cell) error {
 			c.Error("the function of the rival has not returned")
 		}
 		if c.rivalLeaves != nil {
-			c.rivalLeaves() // or it would take the key back
+			c.rivalLeaves() // otherwise the rival would take the key back
 		}
 		ran = true
 		defer leave()
@@ -149,7 +150,8 @@ func unlockLease(c *cell) error { return c.lease.Unlock(c.Context()) }
 func giveBack(c *cell) error    { return c.lease.Return(c.Context()) }
 func resume(c *cell) error      { return c.got(c.locker().Resume(c.Context(), c.ticket)) }
 
-// closeLocker takes it for a success if Close names one node, and that has a trouble.
+// closeLocker closes the locker. An error that names just one node counts as success, provided that
+// the node is affected by the fault.
 func closeLocker(c *cell) error {
 	err := c.locker().Close()
 	if failed, ok := errors.AsType[*redlock.QuorumError](err); ok && len(failed.NodeErrors()) == 1 {
@@ -159,7 +161,7 @@ func closeLocker(c *cell) error {
 	return err
 }
 
-// wanted lets another process wait, of which the holder has to hear.
+// wanted makes another process wait for the key, and checks that the holder is notified.
 func wanted(c *cell) error {
 	heard := c.lease.Wanted()
 	_, err := c.rival.Lock(c.within(waitTime), tableKey)
@@ -216,7 +218,7 @@ func nodesOfLocker(c *cell) error {
 
 func initLocker(c *cell) error { return c.locker().Init(c.Context()) }
 
-// ticketVerb runs a verb that prints a ticket for d.
+// ticketVerb runs a subcommand that prints a ticket valid for d.
 func (c *cell) ticketVerb(d time.Duration, args ...string) error {
 	began := time.Now()
 	var t ticket
@@ -240,7 +242,7 @@ func redlockNodes(c *cell) error  { return c.verb(&struct{}{}, "nodes") }
 func redlockForce(c *cell) error {
 	var k inspect.Key
 	err := c.verb(&k, "unlock", "--force", tableKey)
-	if err == nil && k.Holder == "" && !k.Over && c.said == "" { // and not when it is repeated
+	if err == nil && k.Holder == "" && !k.Over && c.said == "" { // does not apply when the operation is repeated
 		c.Errorf("it does not say whose lease it has ended: %+v", k)
 	}
 	return err
@@ -268,7 +270,7 @@ func redlockList(c *cell) error {
 	return err
 }
 
-// redlockNodesSet replaces the node a, which most troubles strike.
+// redlockNodesSet replaces node a, which is the target of most faults.
 func redlockNodesSet(c *cell) error {
 	c.changed = true
 	return c.verb(&struct{}{}, "nodes", "set", "b:6379,c:6379,d:6379")

@@ -12,23 +12,23 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// state is who has the lock in a cell of TestTable.
+// state describes who holds the lock in a cell of TestTable.
 type state struct {
-	ticket bool // a ticket has the lock
-	// make brings the state about, on a lock that is free.
+	ticket bool // a ticket holds the lock
+	// make sets up the state, starting from a free lock.
 	make func(c *cell)
-	// meanwhile checks the state while a minority of the nodes has trouble. It may be nil.
+	// meanwhile checks the state while a minority of the nodes is faulty. It may be nil.
 	meanwhile func(c *cell)
-	// end checks the state when the trouble is over. Then it frees the lock as its holder would.
+	// end checks the state after the fault is cleared, and then releases the lock as its holder would.
 	end func(c *cell)
 }
 
 var (
-	// free: nobody has the lock.
+	// free: nobody holds the lock.
 	free = state{
 		make: func(*cell) {},
 		meanwhile: func(c *cell) {
-			if c.harm <= oneNode { // otherwise one node has missed the release, and another one is away
+			if c.harm <= oneNode { // otherwise one node missed the release and another is unavailable
 				c.checkFree()
 			}
 		},
@@ -38,33 +38,33 @@ var (
 		},
 	}
 
-	// expiring: nobody has the lock, but nodes may keep its key for a TTL.
+	// expiring: nobody holds the lock, but nodes may keep its key for a TTL.
 	expiring = state{end: func(c *cell) {
 		time.Sleep(redlock.DefaultTTL)
 		c.checkFree()
 	}}
 
-	// leased: the process has the lock.
+	// leased: the process holds the lock.
 	leased = state{
 		make:      func(c *cell) { c.need(try(c)) },
 		meanwhile: (*cell).checkTaken,
 		end:       func(c *cell) { c.endLease(c.lease) },
 	}
 
-	// rivals: another process has the lock.
+	// rivals: another process holds the lock.
 	rivals = state{
 		make:      (*cell).lockAsRival,
 		meanwhile: (*cell).checkTaken,
 		end:       func(c *cell) { c.endLease(c.rivalsLease) },
 	}
 
-	// rivalsBriefly: another process has the lock, and releases it while the operation waits.
+	// rivalsBriefly: another process holds the lock, and releases it while the operation is waiting.
 	rivalsBriefly = state{make: func(c *cell) {
 		c.lockAsRival()
 		c.releasesSoon = true
 	}}
 
-	// rivalSpreads: another process has the lock by Spread, and its function takes a while to end.
+	// rivalSpreads: another process holds the lock through Spread, and its function is slow to return.
 	rivalSpreads = state{make: func(c *cell) {
 		ctx, leave := context.WithCancel(c.Context())
 		c.rivalLeaves = leave
@@ -87,20 +87,21 @@ var (
 		<-began
 	}}
 
-	// othersRead: two other processes have the lock as readers.
+	// othersRead: two other processes hold read locks.
 	othersRead = state{
 		make:      (*cell).lockAsReaders,
 		meanwhile: (*cell).checkTaken,
 		end:       func(c *cell) { c.endLease(c.readers...) },
 	}
 
-	// othersReadBriefly: they release it while the operation waits.
+	// othersReadBriefly: two other processes hold read locks, and release them while the operation is
+	// waiting.
 	othersReadBriefly = state{make: func(c *cell) {
 		c.lockAsReaders()
 		c.releasesSoon = true
 	}}
 
-	// allRead: the process has the lock as a reader, and so have two others.
+	// allRead: the process and two others hold read locks.
 	allRead = state{
 		make: func(c *cell) {
 			c.lockAsReaders()
@@ -110,7 +111,7 @@ var (
 		end:       func(c *cell) { c.endLease(c.readers[0], c.readers[1], c.lease) },
 	}
 
-	// lastReader: the process has the lock as a reader, and the two others have left.
+	// lastReader: the process holds a read lock, and the other two readers have unlocked.
 	lastReader = state{make: func(c *cell) {
 		allRead.make(c)
 		for _, lease := range c.readers {
@@ -118,7 +119,7 @@ var (
 		}
 	}}
 
-	// lost: the process was paused for longer than its lease, and another one has the lock.
+	// lost: the process was paused for longer than its lease, and another process holds the lock.
 	lost = state{make: func(c *cell) {
 		c.need(try(c))
 		c.process.pause(redlock.DefaultTTL + time.Second)
@@ -126,13 +127,14 @@ var (
 		c.lockAsRival()
 	}}
 
-	// ticketed: the ticket has the lock, for as long as was promised. Its process has ended.
+	// ticketed: a ticket holds the lock for its full validity period. The process that created it has
+	// exited.
 	ticketed = state{
 		ticket:    true,
 		make:      (*cell).makeTicket,
 		meanwhile: (*cell).checkTaken,
 		end: func(c *cell) {
-			if c.inDoubt && c.harm == twoNodes { // One node has missed the ticket, and another one is away.
+			if c.inDoubt && c.harm == twoNodes { // One node missed the ticket, and another is unavailable.
 				c.checkKept()
 				c.must("unlock", c.ticket)
 			} else if !c.followAdvice() {
@@ -146,13 +148,13 @@ var (
 		},
 	}
 
-	// resumed: the process has the lock, which it has taken over from the ticket.
+	// resumed: the process holds the lock after resuming the ticket.
 	resumed = state{make: func(c *cell) {
 		c.makeTicket()
 		c.need(resume(c))
 	}}
 
-	// used: another process has the lock, which it has taken over from the ticket.
+	// used: another process holds the lock after resuming the ticket.
 	used = state{make: func(c *cell) {
 		c.makeTicket()
 		var err error
@@ -160,7 +162,7 @@ var (
 		c.need(err)
 	}}
 
-	// finished: a job of Once has run, and keeps the key for as long as was promised.
+	// finished: a Once job has run, and its key stays locked for the requested time.
 	finished = state{
 		make: func(c *cell) {
 			c.until = time.Now().Add(jobTime)
@@ -174,7 +176,7 @@ var (
 		},
 	}
 
-	// finishedOrFree: a job keeps its key if it has begun.
+	// finishedOrFree: the job's key stays locked if the job started, and is free otherwise.
 	finishedOrFree = state{end: func(c *cell) {
 		if c.lease != nil {
 			finished.end(c)
@@ -183,7 +185,7 @@ var (
 		}
 	}}
 
-	// forced: the holder has lost the lock, and knows that before another one gets it.
+	// forced: the holder has lost the lock, and learns this before anyone else acquires it.
 	forced = state{
 		meanwhile: func(c *cell) {
 			for _, lease := range c.othersLeases() {
@@ -208,9 +210,9 @@ var (
 		},
 	}
 
-	// repeatable: the operation may be done in part, and a second one completes it.
+	// repeatable: the operation may have partially completed, and running it again completes it.
 	repeatable = state{end: func(c *cell) {
-		if err := c.op.do(c); !errors.Is(err, redlock.ErrLost) { // the first one has used the ticket
+		if err := c.op.do(c); !errors.Is(err, redlock.ErrLost) { // ErrLost means that the first run used the ticket
 			c.need(err)
 		}
 		c.op.then.end(c)
@@ -238,7 +240,7 @@ func (c *cell) makeTicket() {
 	c.ticket = c.must("lock", "--for", ticketTime.String(), tableKey)
 }
 
-// checkFree checks that another process gets the lock at once.
+// checkFree checks that another process can acquire the lock immediately.
 func (c *cell) checkFree() {
 	c.Helper()
 	lease, err := c.op.on.try(c.Context(), c.rival)
@@ -249,7 +251,7 @@ func (c *cell) checkFree() {
 	c.need(lease.Unlock(c.Context()))
 }
 
-// checkTaken checks that a newcomer is told that the lock is held.
+// checkTaken checks that another process's attempt to lock fails with ErrHeld.
 func (c *cell) checkTaken() {
 	c.Helper()
 	if _, err := c.op.on.try(c.Context(), c.rival); !errors.Is(err, redlock.ErrHeld) {
@@ -257,7 +259,7 @@ func (c *cell) checkTaken() {
 	}
 }
 
-// checkKept checks that a majority of the nodes keeps the key for as long as was promised.
+// checkKept checks that a majority of the nodes keeps the key until at least c.until.
 func (c *cell) checkKept() {
 	c.Helper()
 	c.checkTaken()
@@ -266,8 +268,8 @@ func (c *cell) checkKept() {
 	}
 }
 
-// endLease checks that leases outlast their TTL, and unlocks one after the other. Each keeps others
-// out until then.
+// endLease checks that the leases outlive their TTL, and then unlocks them one by one. Each must
+// exclude other processes until it is unlocked.
 func (c *cell) endLease(leases ...*redlock.Lease) {
 	c.Helper()
 	time.Sleep(redlock.DefaultTTL)
@@ -281,8 +283,8 @@ func (c *cell) endLease(leases ...*redlock.Lease) {
 	c.checkFree()
 }
 
-// followAdvice frees the key by force if the operation's error has said that this may be needed,
-// and reports whether it has.
+// followAdvice force-unlocks the key if the operation's error suggested doing so, and reports whether
+// it did.
 func (c *cell) followAdvice() bool {
 	if !strings.Contains(c.said, "unlock --force") {
 		return false
@@ -292,7 +294,7 @@ func (c *cell) followAdvice() bool {
 	return true
 }
 
-// members returns the masters of the deployment.
+// members returns the deployment's current masters.
 func (c *cell) members() (masters []*memory.Node) {
 	nodes := c.nodes[:3]
 	if c.changed {

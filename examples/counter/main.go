@@ -5,7 +5,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"flag"
 	"fmt"
 	"log"
@@ -19,16 +18,14 @@ func main() {
 	fencing := flag.Bool("fencing", false, "make the storage reject stale fencing tokens")
 	length := flag.Duration("for", 10*time.Second, "how long to run")
 	flag.Parse()
-	locker, err := redlock.DialEnv(redlock.Config{})
+	locker, err := redlock.DialEnv(redlock.Config{MaxWait: 5 * time.Second})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer locker.Close()
 	counter := storage{path: *path, fencing: *fencing}
-	ctx, cancel := context.WithTimeout(context.Background(), *length)
-	defer cancel()
-	for ctx.Err() == nil {
-		err := locker.Do(ctx, "counter", func(_ context.Context, lease *redlock.Lease) error {
+	for end := time.Now().Add(*length); time.Now().Before(end); {
+		err := locker.Do(context.Background(), "counter", func(_ context.Context, lease *redlock.Lease) error {
 			n, err := counter.read(lease.Fence())
 			if err != nil {
 				return err
@@ -40,7 +37,7 @@ func main() {
 			fmt.Println("wrote", n+1)
 			return nil
 		})
-		if err != nil && !errors.Is(err, context.DeadlineExceeded) {
+		if err != nil {
 			log.Print(err)
 		}
 	}

@@ -18,7 +18,7 @@ import (
 
 func TestMain(m *testing.M) { inherited.Reset(); m.Run() }
 
-// missing skips a test for which this machine lacks a Debian package. In CI, the test fails.
+// missing skips a test because a Debian package is not installed. In CI, it fails the test instead.
 func missing(t *testing.T, debianPackage string) {
 	t.Helper()
 	if os.Getenv("CI") != "" {
@@ -27,7 +27,7 @@ func missing(t *testing.T, debianPackage string) {
 	t.Skipf("this test needs %s", debianPackage)
 }
 
-// program returns the path of a server's program, which is in PATH or in a directory that matches
+// program returns the path of a server's executable. It searches PATH, and the directories that match
 // the pattern elsewhere.
 func program(t *testing.T, name, elsewhere, debianPackage string) string {
 	t.Helper()
@@ -47,13 +47,13 @@ func program(t *testing.T, name, elsewhere, debianPackage string) string {
 // sandbox is the directory of one server, and the user that runs it.
 type sandbox struct {
 	dir  string
-	user *syscall.Credential // nil for the user of the test
+	user *syscall.Credential // nil means the user running the test
 }
 
 // newSandbox returns an empty sandbox. If the test runs as root, which PostgreSQL and MariaDB
 // refuse, the sandbox belongs to the user nobody.
 func newSandbox(t *testing.T) sandbox {
-	// Other users can enter neither t.TempDir nor, possibly, TMPDIR.
+	// Other users cannot access t.TempDir, and possibly not TMPDIR either.
 	dir, err := os.MkdirTemp("/tmp", "quorumlock-")
 	must(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
@@ -72,7 +72,8 @@ func (s sandbox) command(path string, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// serve starts a server, and waits until ping succeeds. The signal stop ends it after the test.
+// serve starts a server, and waits until ping succeeds. After the test, it sends the server the stop
+// signal.
 func serve(t *testing.T, server *exec.Cmd, stop os.Signal, ping func() error) {
 	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
 	must(t, err)

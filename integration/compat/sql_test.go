@@ -13,10 +13,10 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/fencing"
 )
 
-// base makes the fences of the tests as large as real fences are.
+// base makes the tests' fencing tokens as large as real ones.
 const base uint64 = 3591778160616448
 
-// Each statement of docs/fences.md does on the real database what the page says.
+// Each statement in docs/fences.md behaves as documented on the real database.
 func TestSQL(t *testing.T) {
 	for heading, start := range map[string]func(*testing.T) *sql.DB{
 		"PostgreSQL": startPostgreSQL, "MySQL and MariaDB": startMariaDB, "SQLite": startSQLite,
@@ -42,8 +42,9 @@ func TestSQL(t *testing.T) {
 	}
 }
 
-// A write is refused below the fence of a write and up to the fence of a read, and a read is
-// refused below the fence of a write. The error for a missing row does not blame a later holder.
+// A write is rejected if its token is below that of an earlier write, or at most that of an earlier
+// read. A read is rejected if its token is below that of an earlier write. The error for a missing row
+// does not blame a later holder.
 func (d database) testRows(t *testing.T) {
 	var balance int64
 	for i, step := range []struct {
@@ -90,8 +91,8 @@ func (d database) testRows(t *testing.T) {
 	}
 }
 
-// Raise creates the row of a key, accepts the same fence again, and refuses a smaller fence and the
-// fence 0. Keys that differ only in case have rows of their own.
+// Raise creates a key's row, accepts the same token again, and rejects a smaller token or 0. Keys that
+// differ only in case get separate rows.
 func (d database) testRaise(t *testing.T) {
 	raise := func(key string, fence uint64) error {
 		tx := d.begin(t)
@@ -124,7 +125,7 @@ func (d database) testPausedHolder(t *testing.T) {
 	must(t, fencing.Written(d.exec(ctx, paused, "Write", values{"id": "paused", "fence": base + 1, "amount": 7})))
 	want := int64(7)
 	if limited {
-		// The limit is shortened to save time, and set last, so that it cannot end a slow setup.
+		// The limit is shortened to save time, and set last so that it cannot abort a slow setup.
 		_, err := paused.Exec(strings.Replace(d.use("Limit").text, "5", "1", 1))
 		must(t, err)
 		want = 0
@@ -160,7 +161,7 @@ func checkStale(t *testing.T, step int, err error, stale bool) {
 	}
 }
 
-// database is a running database, with the page's statements for it by their names.
+// database is a running database, with the page's statements for it, indexed by name.
 type database struct {
 	*sql.DB
 	statements map[string]*statement
@@ -172,7 +173,7 @@ type statement struct {
 	used      bool
 }
 
-// values are the arguments of statements, by the names that the page gives them.
+// values holds statement arguments, keyed by the names that the page uses.
 type values map[string]any
 
 // readStatements returns the statements below a heading of the page. Each follows a comment that
@@ -227,7 +228,7 @@ func (d database) begin(t *testing.T) *sql.Tx {
 	return tx
 }
 
-// raise runs Raise, after Create where the page has that statement.
+// raise runs Raise, preceded by Create if the page has that statement.
 func (d database) raise(ctx context.Context, tx *sql.Tx, key string, fence uint64) error {
 	v := values{"key": key, "fence": fence}
 	if d.statements["Create"] != nil {
@@ -238,7 +239,7 @@ func (d database) raise(ctx context.Context, tx *sql.Tx, key string, fence uint6
 	return fencing.Written(d.exec(ctx, tx, "Raise", v))
 }
 
-// read runs Read, and then Select where the page has that statement.
+// read runs Read, followed by Select if the page has that statement.
 func (d database) read(t *testing.T, v values) (balance int64, err error) {
 	if d.statements["Select"] == nil {
 		text, args := d.bind("Read", v)

@@ -8,15 +8,15 @@ import (
 	"path/filepath"
 )
 
-// workerTags are the build tags of this program, which its workers need as well.
+// workerTags holds this program's build tags, so that its workers are built with the same ones.
 var workerTags string
 
 //go:embed base.sh
 var baseScript string
 
-// addClients compiles the workers, and adds the clients to the run. With a base, each client is
-// added in that version, too.
-func (r *run) addClients(ctx context.Context, clients []client, base string) error {
+// addClients compiles the workers and registers the clients. If base is set, it also registers each
+// client as built with that version.
+func (r *runner) addClients(ctx context.Context, clients []client, base string) error {
 	program, err := buildWorker(ctx, r.dir)
 	if err != nil {
 		return err

@@ -4,20 +4,20 @@ import (
 	"context"
 	"strings"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 )
 
-// client is a way to lock. Package turn knows by its name how it locks.
+// client is a lock implementation under test. Package benchrun looks up its code by Name.
 type client struct {
 	Name string
-	Note string // its settings, for the page
-	// start starts what it locks on. dir is for files that may stay until the run ends.
+	Note string // describes its settings on the results page
+	// start starts the client's servers. Files in dir may remain until the program exits.
 	start   func(ctx context.Context, dir string, w workload) (servers, error)
 	Ours    bool
-	program string // the worker that has the client
+	program string // path of the worker binary that contains the client
 }
 
-// Title is the name for readers who do not know this library's modes.
+// Title returns the client's name for readers who do not know this library's modes.
 func (c client) Title() string {
 	if c.Ours {
 		return strings.Replace("quorumlock "+c.Name, " Fenced", "", 1) // the default mode needs no name
@@ -25,7 +25,7 @@ func (c client) Title() string {
 	return c.Name
 }
 
-// missing says which clients this program or this machine does not have, and why.
+// missing explains, by client name, why a client is unavailable in this build or on this machine.
 var missing = map[string]string{}
 
 var clients = []client{
@@ -66,7 +66,7 @@ var clients = []client{
 		start: startOneRedis,
 	},
 	{
-		Name: turn.RawSockets,
+		Name: benchrun.RawSockets,
 		Note: "no library, to show the servers' limit. One thread sends a `SET NX PX` per worker to all " +
 			"servers, waits for a majority, and then does the same with the release script. There are no " +
 			"owner IDs, timeouts or fencing tokens.",

@@ -1,7 +1,7 @@
 //go:build etcd
 
-// etcd takes longer to compile than everything else together, so the tests of this project do
-// without. To test this file:
+// etcd takes longer to compile than everything else combined, so this project's tests leave it out. To
+// test this file:
 //
 //	go test -tags etcd
 

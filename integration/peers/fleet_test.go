@@ -4,15 +4,15 @@ import (
 	"testing"
 	"time"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 )
 
 func TestFleet(t *testing.T) {
 	for _, w := range []workload{occasional(), hotKey(), semaphore()} {
 		t.Run(w.Name, func(t *testing.T) {
 			t.Parallel()
-			w.Size, w.Period, w.leastTurn = 12, w.Period/15, time.Second
-			found := mustMeasure(t, newRun(t, "Fenced,redsync"), w)
+			w.Size, w.Period, w.minLength = 12, w.Period/15, time.Second
+			found := mustMeasure(t, newRunner(t, "Fenced,redsync"), w)
 			for _, c := range found.Clients {
 				wantPositive(t, found, c.Name, "node µs", "client µs", "p50 ms", "commands", "served", "connections", "CPU limit")
 			}
@@ -30,7 +30,7 @@ func TestStall(t *testing.T) {
 			t.Parallel()
 			w := stallOfHolders()
 			w.Size, w.TTL = 5, 3*time.Second
-			found := mustMeasure(t, newRun(t, client), w)
+			found := mustMeasure(t, newRunner(t, client), w)
 			if lost := found.Median(client, "lost"); lost < 5 || found.Median(client, "recovery s") == neverRecovered {
 				t.Errorf("got %v, want 5 lost leases and a recovery", found.Figures)
 			}
@@ -39,7 +39,7 @@ func TestStall(t *testing.T) {
 }
 
 func TestFailedRecoveryIsShown(t *testing.T) {
-	r := resultOf("stall", map[string][]turn.Figures{"Fenced": {{"recovery s": 2}, {"recovery s": neverRecovered}, {"recovery s": 3}}})
+	r := resultOf("stall", map[string][]benchrun.Figures{"Fenced": {{"recovery s": 2}, {"recovery s": neverRecovered}, {"recovery s": 3}}})
 	if got := r.Of("Fenced", "recovery s") + ", " + r.Of("Fenced", "worst recovery s"); got != "3, over 40" {
 		t.Errorf("got %q for the median and the worst run", got)
 	}

@@ -4,12 +4,12 @@ import (
 	"context"
 	"log"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 	"github.com/quorumlock/quorumlock/internal/lab/delay"
 )
 
-// playLoad is a turn in which workers lock and unlock in a loop.
-func playLoad(ctx context.Context, w workload, t *team) (turn.Figures, error) {
+// playLoad performs a run in which workers lock and unlock in a loop.
+func playLoad(ctx context.Context, w workload, t *team) (benchrun.Figures, error) {
 	processes, err := t.start(ctx, max(1, w.processes), t.task)
 	if err != nil {
 		return nil, err
@@ -22,7 +22,7 @@ func playLoad(ctx context.Context, w workload, t *team) (turn.Figures, error) {
 			return nil, err
 		}
 	}
-	results, err := ask[turn.Result](ctx, processes, "measure")
+	results, err := ask[benchrun.Result](ctx, processes, "measure")
 	if err != nil {
 		return nil, err
 	}
@@ -34,15 +34,15 @@ func playLoad(ctx context.Context, w workload, t *team) (turn.Figures, error) {
 			fewest = min(fewest, one.Locks)
 		}
 		f["smallest share %"] = 100 * float64(fewest) / float64(all.Locks)
-		f["hold ms"] = turn.Milliseconds(all.Held) / float64(all.Locks)
-		f["hand-over ms"] = turn.Milliseconds(all.Length-all.Held) / float64(all.Locks)
+		f["hold ms"] = benchrun.Milliseconds(all.Held) / float64(all.Locks)
+		f["hand-over ms"] = benchrun.Milliseconds(all.Length-all.Held) / float64(all.Locks)
 	}
 	return f, nil
 }
 
-// sum adds the results of processes, and logs the first error of their calls.
-func sum(results []turn.Result) turn.Result {
-	var all turn.Result
+// sum combines the processes' results, and logs the first error that a call returned.
+func sum(results []benchrun.Result) benchrun.Result {
+	var all benchrun.Result
 	for _, one := range results {
 		all.Add(one)
 	}
@@ -52,8 +52,9 @@ func sum(results []turn.Result) turn.Result {
 	return all
 }
 
-// playFar is playLoad with the servers at a distance. It measures the round trip afterwards.
-func playFar(ctx context.Context, w workload, t *team) (turn.Figures, error) {
+// playFar is like playLoad, but adds network latency. It measures the actual round-trip time
+// afterwards.
+func playFar(ctx context.Context, w workload, t *team) (benchrun.Figures, error) {
 	var proxy *delay.Proxy
 	t.task.Addrs = nil
 	for _, addr := range t.on.Addrs() {
@@ -73,10 +74,11 @@ func playFar(ctx context.Context, w workload, t *team) (turn.Figures, error) {
 	if err != nil {
 		return nil, err
 	}
-	f["round trip ms"] = turn.Milliseconds(roundTrip)
-	f[twoRoundTrips] = f["p50 ms"] / turn.Milliseconds(2*roundTrip)
+	f["round trip ms"] = benchrun.Milliseconds(roundTrip)
+	f["p50 trips"], f["p99 trips"] = f["p50 ms"]/f["round trip ms"], f["p99 ms"]/f["round trip ms"]
+	f[twoRoundTrips] = f["p50 ms"] / benchrun.Milliseconds(2*roundTrip)
 	return f, nil
 }
 
-// twoRoundTrips names a figure that is 1 if lock and unlock take no time but that of the network.
+// twoRoundTrips names a figure that is 1 if locking and unlocking add nothing to the network latency.
 const twoRoundTrips = "p50 ÷ two round trips"

@@ -1,10 +1,10 @@
 // Command peers benchmarks this library against other locks, or against another version of itself.
 // It is a separate module, so that the library does not depend on the locks it is compared with.
 //
-// A turn is a single benchmark run of one client, with new processes and new servers on loopback.
-// The clients alternate, so background load on the machine affects all of them equally. The load
-// generator and the Redis servers are shared with redlock bench. Package turn contains the code that
-// runs in the client processes.
+// Each run measures one client, with new processes and new servers on loopback. The clients alternate,
+// so background load on the machine affects all of them equally. The load generator and the Redis
+// servers are shared with redlock bench. Package benchrun contains the code that runs in the client
+// processes.
 package main
 
 import (
@@ -24,15 +24,15 @@ import (
 
 const (
 	defaultRounds = 5
-	defaultTurn   = time.Second
+	defaultLength = time.Second
 )
 
-// options are the flags, which describe them.
+// options holds the command-line flags. See main for their descriptions.
 type options struct {
 	base, only, clients       string
 	checkout, save, profile   string
 	rounds, longRounds, fleet int
-	turn                      time.Duration
+	length                    time.Duration
 }
 
 func main() {
@@ -46,10 +46,10 @@ func main() {
 	flag.IntVar(&o.rounds, "rounds", defaultRounds, "runs per client; long workloads have fewer")
 	flag.IntVar(&o.longRounds, "long-rounds", 0, "runs per client for every workload, including the long ones")
 	flag.IntVar(&o.fleet, "fleet", 0, "use this many `processes` in the fleet workloads")
-	flag.DurationVar(&o.turn, "turn", defaultTurn, "how long to measure each run; use -rounds 2 -turn 300ms for a quick check")
+	flag.DurationVar(&o.length, "turn", defaultLength, "how long to measure each run; use -rounds 2 -turn 300ms for a quick check")
 	flag.StringVar(&o.checkout, "write", "", "write docs/benchmarks.md and the results into this `checkout`; default: both on stdout")
 	flag.StringVar(&o.save, "save", "", "save results in this `file`; workloads that are not measured keep their saved results")
-	flag.StringVar(&o.profile, "profile", "", "write a CPU profile of each turn of this library into this `directory`; for Spread, one for each stage, and the log")
+	flag.StringVar(&o.profile, "profile", "", "write a CPU profile of each run of this library into this `directory`; for Spread, one for each stage, and the log")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -58,7 +58,8 @@ func main() {
 	}
 }
 
-// compare measures, and writes the page. If turns fail, it does both before it returns an error.
+// compare runs the benchmarks and writes the results. If some runs fail, it still does both, and then
+// returns their errors.
 func compare(ctx context.Context, o options) (err error) {
 	if err := o.complete(); err != nil {
 		return err
@@ -66,7 +67,7 @@ func compare(ctx context.Context, o options) (err error) {
 	if workerTags != "etcd" {
 		missing["etcd"] = "etcd was not measured because the benchmark was built without -tags etcd."
 	}
-	r := &run{Rounds: o.rounds, Turn: o.turn, longRounds: o.longRounds, profiles: o.profile}
+	r := &runner{Rounds: o.rounds, Length: o.length, longRounds: o.longRounds, profiles: o.profile}
 	if o.profile != "" {
 		if err := os.MkdirAll(o.profile, 0o777); err != nil {
 			return err
@@ -114,7 +115,7 @@ func compare(ctx context.Context, o options) (err error) {
 	return errors.Join(append(failures, err)...)
 }
 
-// complete checks the options, and sets the defaults of -base.
+// complete validates the options, and applies the defaults for -base.
 func (o *options) complete() error {
 	switch {
 	case (o.checkout != "" || o.save != "") && (o.base != "" || o.clients != "" || o.fleet != 0):
@@ -125,7 +126,7 @@ func (o *options) complete() error {
 		return errors.New("-write is for the whole page: with -only, it takes the rest from -save")
 	case o.only == "none" && o.save == "":
 		return errors.New("-only none writes the page from a file: use -save as well")
-	case o.rounds < 1 || o.turn <= 0:
+	case o.rounds < 1 || o.length <= 0:
 		return errors.New("-rounds is at least 1, and -turn is a time such as 1s")
 	}
 	if o.base != "" {
@@ -150,7 +151,7 @@ func (o *options) wantedClients() []client {
 	return slices.DeleteFunc(slices.Clone(clients), func(c client) bool { return !chosen(o.clients, c.Name) })
 }
 
-// wantedWorkloads returns the chosen workloads in which a chosen client takes part.
+// wantedWorkloads returns the selected workloads that include at least one selected client.
 func (o *options) wantedWorkloads() []workload {
 	var wanted []workload
 	for _, w := range workloads {
@@ -165,7 +166,7 @@ func (o *options) wantedWorkloads() []workload {
 	return wanted
 }
 
-// families returns the names of the groups of workloads.
+// families returns the names of the workload families.
 func families() []string {
 	var names []string
 	for _, w := range workloads {
@@ -174,10 +175,10 @@ func families() []string {
 	return slices.Compact(names)
 }
 
-// chosenBy reports whether a value of -only has the workload.
+// chosenBy reports whether list, the value of -only, selects the workload.
 func (w workload) chosenBy(list string) bool { return chosen(list, w.family) || chosen(list, w.Name) }
 
-// chosen reports whether a comma-separated list has a name. An empty list has all.
+// chosen reports whether a comma-separated list contains name. An empty list matches every name.
 func chosen(list, name string) bool {
 	return list == "" || slices.Contains(strings.Split(list, ","), name)
 }

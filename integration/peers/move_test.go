@@ -26,12 +26,12 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// movePage is the page of the manual whose steps the tests of this file take.
+// movePage is the manual page whose steps these tests follow.
 const movePage = "../../docs/migrating.md"
 
 var moveMaxTTL = flag.Duration("move-max-ttl", 10*time.Second, "MaxTTL of the nodes in TestMoveFromRedsync; the library's default is 30s")
 
-// These two functions stand on that page.
+// These two functions also appear on that page.
 
 func withBothLocks(ctx context.Context, rs *redsync.Redsync, locker *redlock.Locker, oldKey, key string, work func(context.Context) error) error {
 	mutex := rs.NewMutex(oldKey)
@@ -48,13 +48,13 @@ func withLock(ctx context.Context, locker *redlock.Locker, key string, work func
 	})
 }
 
-// A service under load moves from redsync by the steps of the manual. No request fails, and no two
-// requests have the same key at once.
+// A service under load migrates from redsync by following the manual. No request fails, and no two
+// requests hold the same key at once.
 func TestMoveFromRedsync(t *testing.T) {
 	t.Parallel()
 	for name, way := range map[string]struct {
 		layout testbed.Layout
-		rename string // what the service appends to its keys
+		rename string // suffix that the service appends to its keys
 	}{
 		"masters":                {testbed.Independent, ""},
 		"masters, with new keys": {testbed.Independent, "/v2"},
@@ -88,7 +88,7 @@ func TestMoveFromRedsync(t *testing.T) {
 	}
 }
 
-// The code on the page about redsync is the code that TestMoveFromRedsync runs.
+// The code on the redsync page matches the code that TestMoveFromRedsync runs.
 func TestCodeOfTheMove(t *testing.T) {
 	tested, blocks := readFile(t, "move_test.go"), blocksOfMove(t, "go")
 	for _, block := range blocks {
@@ -110,7 +110,7 @@ func readFile(t *testing.T, name string) string {
 	return string(text)
 }
 
-// blocksOfMove returns the code in one language from the manual's steps.
+// blocksOfMove returns the code blocks in the given language from the manual's steps.
 func blocksOfMove(t *testing.T, language string) (blocks []string) {
 	_, steps, _ := strings.Cut(readFile(t, movePage), "\n## Roll it out\n")
 	steps, _, _ = strings.Cut(steps, "\n## ")
@@ -120,25 +120,25 @@ func blocksOfMove(t *testing.T, language string) (blocks []string) {
 	return blocks
 }
 
-// instance is one process of a service. It does the work of a request under the lock of a key.
+// instance is one process of a service. It runs a request's work while holding the lock on a key.
 type instance func(ctx context.Context, key string, work func(context.Context) error) error
 
-// service has three instances. It gets 20 requests a second for three keys, so that each key is held
-// for half of the time.
+// service has three instances. It receives 20 requests per second for three keys, so each key is held
+// half the time.
 type service struct {
 	t         *testing.T
 	route     testbed.Route // for this library
-	own       []string      // the addresses with the login that the service has had so far
-	rename    string        // behind each key that this library locks
+	own       []string      // the addresses, with the credentials that the service used before the migration
+	rename    string        // suffix for each key that this library locks
 	instances [3]atomic.Pointer[instance]
-	stop      func() // ends the load, and waits for the requests under way
+	stop      func() // stops the load, and waits for requests in progress
 
 	requests         int // valid after stop
 	failed, overlaps atomic.Int32
 	holders          [3]atomic.Int32 // by key
 }
 
-// startService starts servers that have never seen this library, and a service that uses redsync.
+// startService starts a service that uses redsync, on servers that this library has never used.
 func startService(t *testing.T, layout testbed.Layout) *service {
 	if testing.Short() {
 		t.Skip("waits for a restart wait")
@@ -165,7 +165,7 @@ func startService(t *testing.T, layout testbed.Layout) *service {
 	t.Cleanup(s.stop)
 	running.Go(func() {
 		for tick := time.Tick(50 * time.Millisecond); ctx.Err() == nil; <-tick {
-			// Two requests in a row have the same key, and go to different instances.
+			// Each pair of consecutive requests uses the same key on different instances.
 			to, key := *s.instances[s.requests%len(s.instances)].Load(), s.requests/2%len(s.holders)
 			s.requests++
 			running.Go(func() { s.serve(to, key) })
@@ -197,7 +197,7 @@ var sharedCommand = sync.OnceValues(func() ([]byte, error) {
 	return build.CombinedOutput()
 })
 
-// prepareNodes types the commands of the manual, with the variables of the service.
+// prepareNodes runs the manual's commands with the service's environment variables.
 func (s *service) prepareNodes() {
 	if out, err := sharedCommand(); err != nil {
 		s.t.Fatalf("%v\n%s", err, out)
@@ -210,7 +210,7 @@ func (s *service) prepareNodes() {
 	}
 }
 
-// deploy replaces one instance after the other, and returns when no old one has a request left.
+// deploy replaces the instances one at a time, and waits for the old ones to finish their requests.
 func (s *service) deploy(version func() instance) {
 	for i := range s.instances {
 		s.instances[i].Store(new(version()))
@@ -253,7 +253,7 @@ func (s *service) locker() *redlock.Locker {
 	return locker
 }
 
-// redsync returns redsync on the clients of go-redis that its users have for such servers.
+// redsync returns redsync with the go-redis clients that its users would choose for these servers.
 func (s *service) redsync() *redsync.Redsync {
 	var pools []redsyncredis.Pool
 	for _, addr := range s.own {

@@ -5,22 +5,22 @@ import (
 	"slices"
 	"time"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 )
 
-// owners knows in which processes the function of each key has run, and when. It does no I/O.
+// owners tracks when, and in which process, each key's function ran. It does no I/O.
 type owners struct {
 	keys    int
-	events  []turn.Event
-	running []map[int]int // for each process: how many functions run, by their keys
+	events  []benchrun.Event
+	running []map[int]int // for each process, the number of running functions per key
 	last    time.Duration // the time of the newest event
 }
 
-// join adds a process. Processes are counted from 0.
+// join adds a process. Processes are numbered from 0.
 func (o *owners) join() { o.running = append(o.running, map[int]int{}) }
 
-// add adds events of a process. Those of different processes may come in any order.
-func (o *owners) add(process int, events []turn.Event) {
+// add records a process's events. Events from different processes may arrive in any order.
+func (o *owners) add(process int, events []benchrun.Event) {
 	running := o.running[process]
 	for _, e := range events {
 		o.events = append(o.events, e)
@@ -36,16 +36,16 @@ func (o *owners) add(process int, events []turn.Event) {
 	}
 }
 
-// kill ends all functions of a process.
+// kill records that all of a process's functions stopped at the given time.
 func (o *owners) kill(process int, at time.Duration) {
-	var ends []turn.Event
+	var ends []benchrun.Event
 	for key := range o.running[process] {
-		ends = append(ends, turn.Event{Key: key, At: at})
+		ends = append(ends, benchrun.Event{Key: key, At: at})
 	}
 	o.add(process, ends)
 }
 
-// shares returns how many keys each process has.
+// shares returns the number of keys that each process owns.
 func (o *owners) shares() []int {
 	var all []int
 	for _, running := range o.running {
@@ -54,8 +54,8 @@ func (o *owners) shares() []int {
 	return all
 }
 
-// even reports whether each key runs once, in one of these processes, and their shares differ by at
-// most one.
+// even reports whether every key is served by exactly one of the given processes, and their shares
+// differ by at most one.
 func (o *owners) even(processes []int) bool {
 	all := 0
 	for _, share := range o.shares() {
@@ -75,16 +75,16 @@ func (o *owners) even(processes []int) bool {
 	return len(owned) == o.keys && slices.Max(shares)-slices.Min(shares) <= 1
 }
 
-// changes is what has happened to the keys since some time.
+// changes summarizes the key movements in a period.
 type changes struct {
-	begun      int           // functions
-	twice      int           // functions that began while another one of their key ran
-	longestGap time.Duration // from the return of a key's function until its next one began
+	begun      int           // number of functions started
+	twice      int           // number of functions started while another was running for the same key
+	longestGap time.Duration // longest time between one function returning and the next starting for the same key
 }
 
-// since returns the changes from a time on.
+// since returns the changes at or after from.
 func (o *owners) since(from time.Duration) changes {
-	slices.SortStableFunc(o.events, func(a, b turn.Event) int { return cmp.Compare(a.At, b.At) })
+	slices.SortStableFunc(o.events, func(a, b benchrun.Event) int { return cmp.Compare(a.At, b.At) })
 	running := make([]int, o.keys)
 	returned := map[int]time.Duration{}
 	var c changes

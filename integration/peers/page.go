@@ -16,7 +16,7 @@ import (
 	"sync"
 	"text/template"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
@@ -31,9 +31,9 @@ var templates = template.Must(template.New("").Funcs(template.FuncMap{
 	"pair":       func(r result, column string) any { return map[string]any{"Result": r, "Column": column} },
 }).ParseFS(templateFiles, "*.tmpl"))
 
-// writePages writes the manual's summary, all results and their picture into a checkout. Without
-// one, it writes both pages to stdout.
-func (r *run) writePages(checkout string) error {
+// writePages writes the manual's summary, the full results and the chart into a checkout. If checkout
+// is empty, it writes both pages to stdout.
+func (r *runner) writePages(checkout string) error {
 	var summary, results, curve bytes.Buffer
 	err := errors.Join(templates.ExecuteTemplate(&summary, "benchmarks.tmpl", r), templates.ExecuteTemplate(&results, "results.tmpl", r))
 	if err != nil {
@@ -52,8 +52,8 @@ func (r *run) writePages(checkout string) error {
 		os.WriteFile(filepath.Join(checkout, "integration/peers/callers.svg"), curve.Bytes(), 0o666))
 }
 
-// writeVersions writes a table for each workload, which compares two versions of the library.
-func (r *run) writeVersions(out io.Writer) error {
+// writeVersions writes one table per workload, comparing two versions of the library.
+func (r *runner) writeVersions(out io.Writer) error {
 	for _, w := range r.results {
 		w.Columns = w.versionColumns()
 		if err := templates.ExecuteTemplate(out, "table", w); err != nil {
@@ -74,7 +74,7 @@ func writeTables(out io.Writer, results []result) error {
 }
 
 // of returns the results of the given workloads.
-func (r *run) of(workloads []workload) (results []result) {
+func (r *runner) of(workloads []workload) (results []result) {
 	for _, w := range workloads {
 		results = append(results, r.On(w.Name))
 	}
@@ -83,12 +83,12 @@ func (r *run) of(workloads []workload) (results []result) {
 
 // versionColumns returns the columns of a table that compares two versions.
 func (r result) versionColumns() []string {
-	if r.Kind != turn.Load && r.Kind != turn.Fleet {
+	if r.Kind != benchrun.Load && r.Kind != benchrun.Fleet {
 		return r.Columns
 	}
 	columns := []string{"÷ before"}
 	for _, column := range slices.Concat(r.Columns, []string{"allocations"}) {
-		// The others compare with another client.
+		// Skip the columns that compare against another client.
 		if slices.ContainsFunc(r.Clients, func(c client) bool { return r.values(c.Name, column) != nil }) {
 			columns = append(columns, column)
 		}
@@ -102,7 +102,7 @@ func (r result) versionColumns() []string {
 }
 
 // On returns the result of a workload.
-func (r *run) On(workload string) result {
+func (r *runner) On(workload string) result {
 	for _, one := range r.results {
 		if one.Name == workload {
 			return one
@@ -111,20 +111,20 @@ func (r *run) On(workload string) result {
 	return result{}
 }
 
-// In returns the results of some families of workloads.
-func (r *run) In(families ...string) []result {
+// In returns the results of the workloads in the given families.
+func (r *runner) In(families ...string) []result {
 	return slices.DeleteFunc(slices.Clone(r.results), func(one result) bool {
 		return !slices.Contains(families, one.family)
 	})
 }
 
-// Rough reports whether a result is from a short run.
-func (r *run) Rough() bool {
+// Rough reports whether any result was measured with fewer or shorter runs than the default.
+func (r *runner) Rough() bool {
 	return slices.ContainsFunc(r.results, func(one result) bool { return one.Rough })
 }
 
-// Days says when the results were measured.
-func (r *run) Days() string {
+// Days returns the dates on which the results were measured.
+func (r *runner) Days() string {
 	days := map[string]bool{}
 	for _, one := range r.results {
 		days[one.Day] = true
@@ -132,8 +132,8 @@ func (r *run) Days() string {
 	return strings.Join(slices.Sorted(maps.Keys(days)), " and ")
 }
 
-// Failures returns the errors of all turns that failed.
-func (r *run) Failures() []string {
+// Failures returns the errors of all failed runs.
+func (r *runner) Failures() []string {
 	var all []string
 	for _, one := range r.results {
 		all = append(all, one.Failures...)
@@ -141,11 +141,11 @@ func (r *run) Failures() []string {
 	return all
 }
 
-// Notes describes each client, or says why it is left out.
-func (r *run) Notes() []string {
+// Notes describes each client, or explains why it was not measured.
+func (r *runner) Notes() []string {
 	all := slices.Clone(r.Clients)
 	for _, one := range r.results {
-		all = append(all, one.Clients...) // saved results may have clients that this program has not
+		all = append(all, one.Clients...) // saved results may include clients that this build lacks
 	}
 	var notes []string
 	described := map[string]bool{}
@@ -163,8 +163,8 @@ func (r *run) Notes() []string {
 	return notes
 }
 
-// curve draws the workloads with more and more callers.
-func (r *run) curve() *report.Picture {
+// curve plots throughput and latency against the number of goroutines.
+func (r *runner) curve() *report.Picture {
 	chart := func(scale report.Scale, column string) *report.Chart {
 		chart := &report.Chart{
 			X: report.Axis{Name: "goroutines", Scale: report.Log, Format: report.Grouped[float64]},
@@ -185,7 +185,7 @@ func (r *run) curve() *report.Picture {
 	}}
 }
 
-// tick returns a value on an axis, which may begin below 1.
+// tick formats an axis label. The value may be less than 1.
 func tick(value float64) string {
 	if value > 0 && value < 1 {
 		return strconv.FormatFloat(value, 'g', 1, 64)
@@ -194,7 +194,7 @@ func tick(value float64) string {
 }
 
 // Machines describes the machines on which the results were measured.
-func (r *run) Machines() (all []string) {
+func (r *runner) Machines() (all []string) {
 	for _, one := range r.results {
 		if one.Machine != "" && !slices.Contains(all, one.Machine) {
 			all = append(all, one.Machine)

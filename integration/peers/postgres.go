@@ -13,7 +13,7 @@ import (
 )
 
 func init() {
-	// Debian does not have PostgreSQL's programs in PATH. The newest ones come first.
+	// Debian does not put PostgreSQL's binaries in PATH. Prefer the newest version.
 	folders, _ := filepath.Glob("/usr/lib/postgresql/*/bin")
 	slices.Reverse(folders)
 	os.Setenv("PATH", strings.Join(append(filepath.SplitList(os.Getenv("PATH")), folders...), ":"))
@@ -28,13 +28,13 @@ func init() {
 	})
 }
 
-// startPostgres starts a PostgreSQL server with its defaults.
+// startPostgres starts a PostgreSQL server with default settings.
 func startPostgres(ctx context.Context, _ string, w workload) (servers, error) {
 	ports, err := freePorts(1)
 	if err != nil {
 		return nil, err
 	}
-	// The server's user must be able to reach the folder.
+	// The directory must be accessible to the user that the server runs as.
 	dir, err := os.MkdirTemp("", "peers-postgres-*")
 	if err != nil {
 		return nil, err
@@ -47,13 +47,13 @@ func startPostgres(ctx context.Context, _ string, w workload) (servers, error) {
 	p := &programs{
 		addrs:     []string{"127.0.0.1:" + ports[0]},
 		processes: []*exec.Cmd{server},
-		stop:      os.Interrupt, // so that the processor time of its children is known
+		stop:      os.Interrupt, // a clean shutdown accounts for its children's CPU time
 		dir:       dir,
 	}
 	return p, p.start(ctx)
 }
 
-// initPostgres makes a new database in dir.
+// initPostgres creates a database in dir.
 func initPostgres(dir string) error {
 	if os.Geteuid() == 0 {
 		if out, err := exec.Command("chown", "postgres", dir).CombinedOutput(); err != nil {
@@ -67,7 +67,7 @@ func initPostgres(dir string) error {
 	return nil
 }
 
-// postgresCommand returns a command of PostgreSQL for the database in dir.
+// postgresCommand returns a command that runs a PostgreSQL program on the database in dir.
 func postgresCommand(dir string, words ...string) *exec.Cmd {
 	var asUser []string
 	if os.Geteuid() == 0 { // the server refuses to run as root

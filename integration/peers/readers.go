@@ -6,11 +6,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// freeKeyReader compares RLock with Lock where nobody else wants the key.
+// freeKeyReader compares RLock with Lock on uncontended keys.
 func freeKeyReader() workload {
 	w := distinct("readerfree", "1 worker, free keys", 1).in("readers")
 	w.clients = []string{"RLock", "Fenced"}
@@ -18,7 +18,7 @@ func freeKeyReader() workload {
 	return w
 }
 
-// holdingReaders compares RLock with Lock where all want one key.
+// holdingReaders compares RLock with Lock when all workers contend for one key.
 func holdingReaders() workload {
 	w := distinct("readers64", "64 workers in 4 processes, one key, held for 5 ms", 16).in("readers")
 	w.OneKey = true
@@ -40,11 +40,12 @@ func writerAmongReaders() workload {
 	return w
 }
 
-// writerPause is long enough for all readers to have the key again before the writer comes.
+// writerPause is long enough for all readers to reacquire the key before the writer's next attempt.
 const writerPause = 30 * time.Millisecond
 
-// playWriter is a turn in which one writer wants the key of eager readers, again and again.
-func playWriter(ctx context.Context, w workload, t *team) (turn.Figures, error) {
+// playWriter performs a run in which one writer repeatedly locks a key that is in constant use by
+// readers.
+func playWriter(ctx context.Context, w workload, t *team) (benchrun.Figures, error) {
 	readers, err := t.start(ctx, w.processes, t.task)
 	if err != nil {
 		return nil, err
@@ -61,15 +62,15 @@ func playWriter(ctx context.Context, w workload, t *team) (turn.Figures, error) 
 	if _, err := receive[string](ctx, processes); err != nil { // the warm-up is over
 		return nil, err
 	}
-	results, err := ask[turn.Result](ctx, processes, "measure")
+	results, err := ask[benchrun.Result](ctx, processes, "measure")
 	if err != nil {
 		return nil, err
 	}
 	written := results[0]
 	read := sum(results[1:])
-	f := turn.Figures{
-		"writer's longest wait ms": turn.Milliseconds(written.LongestWait),
-		"readers' longest hold ms": turn.Milliseconds(read.LongestHold),
+	f := benchrun.Figures{
+		"writer's longest wait ms": benchrun.Milliseconds(written.LongestWait),
+		"readers' longest hold ms": benchrun.Milliseconds(read.LongestHold),
 		"writer's locks/s":         written.Figures()["locks/s"],
 		"readers' locks/s":         read.Figures()["locks/s"],
 		"failed %":                 sum(results).Figures()["failed %"],
@@ -80,11 +81,11 @@ func playWriter(ctx context.Context, w workload, t *team) (turn.Figures, error) 
 	return f, nil
 }
 
-// crowd compares the cost of a lock among 10,000 readers of one key with that among 1,000.
+// crowd compares the cost of a read lock on a key with 10,000 readers and on a key with 1,000.
 func crowd(name, title string, atOnce bool) workload {
 	w := distinct(name, title, 100).in("readers")
-	w.Kind = turn.Crowd
-	w.play = func(ctx context.Context, w workload, t *team) (turn.Figures, error) {
+	w.Kind = benchrun.Crowd
+	w.play = func(ctx context.Context, w workload, t *team) (benchrun.Figures, error) {
 		return playCrowd(ctx, w, t, atOnce)
 	}
 	w.clients = []string{"RLock"}
@@ -97,9 +98,9 @@ func crowd(name, title string, atOnce bool) workload {
 	return w
 }
 
-// playCrowd is a turn in which each process has as many readers as the task has workers, and then
-// ten times as many.
-func playCrowd(ctx context.Context, w workload, t *team, atOnce bool) (turn.Figures, error) {
+// playCrowd performs a run in which each process takes w.Workers read locks, and then ten times as
+// many.
+func playCrowd(ctx context.Context, w workload, t *team, atOnce bool) (benchrun.Figures, error) {
 	processes, err := t.start(ctx, w.processes, t.task)
 	if err != nil {
 		return nil, err
@@ -107,8 +108,8 @@ func playCrowd(ctx context.Context, w workload, t *team, atOnce bool) (turn.Figu
 	if _, err := receive[string](ctx, processes); err != nil {
 		return nil, err
 	}
-	f := turn.Figures{}
-	for _, g := range []turn.Gathering{
+	f := benchrun.Figures{}
+	for _, g := range []benchrun.Gathering{
 		{Key: "warm", Readers: w.Workers, AtOnce: atOnce},
 		{Key: "few", Readers: w.Workers, AtOnce: atOnce},
 		{Key: "many", Readers: 10 * w.Workers, AtOnce: atOnce},
@@ -122,9 +123,9 @@ func playCrowd(ctx context.Context, w workload, t *team, atOnce bool) (turn.Figu
 	return f, nil
 }
 
-// gather has all processes take their locks, and unlock when all hold them. It adds the time for
-// each lock to f, under the name of the key.
-func gather(ctx context.Context, processes []*testbed.Worker, g turn.Gathering, f turn.Figures) error {
+// gather tells all processes to acquire their read locks, and to release them once all are held. It
+// records the average time per lock and per unlock in f, labeled with the key.
+func gather(ctx context.Context, processes []*testbed.Worker, g benchrun.Gathering, f benchrun.Figures) error {
 	forEach := func(since time.Time) float64 {
 		return float64(time.Since(since).Microseconds()) / float64(g.Readers*len(processes))
 	}

@@ -9,11 +9,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
-// result is a workload, and what was measured in it.
+// result is a workload and its measurements.
 type result struct {
 	workload
 	measured
@@ -21,16 +21,16 @@ type result struct {
 
 // measured is the part of a result that -save keeps.
 type measured struct {
-	Clients  []client // that took part
+	Clients  []client // the clients that were measured
 	Rounds   int
-	Length   time.Duration // of a turn
-	Rough    bool          // the run had fewer or shorter turns than by default
+	Length   time.Duration // duration of each run
+	Rough    bool          // measured with fewer or shorter runs than the default
 	Day      string
 	Machine  string
 	Disk     string `json:",omitempty"` // see diskTime
 	Took     time.Duration
-	Figures  map[string][]turn.Figures // by client; one for each round, empty if the turn failed
-	Failures []string                  // of turns
+	Figures  map[string][]benchrun.Figures // by client, then by round; empty for a failed run
+	Failures []string                      // errors of the failed runs
 }
 
 // failureCounts are the figures that count failures. A median would hide a rare one.
@@ -62,15 +62,15 @@ func (r result) Of(client, column string) string {
 	return "–"
 }
 
-// Median returns a figure of a client; 0 if there is none.
+// Median returns the median of a client's figure, or 0 if it was not measured.
 func (r result) Median(client, name string) float64 { return median(r.values(client, name)) }
 
-// Range returns the median of a figure, with its smallest and its largest value.
+// Range formats the median, minimum and maximum of a client's figure.
 func (r result) Range(client, name string) string { return withRange(r.values(client, name)) }
 
-// Ratio divides a figure of a client by that of another client in the same round, and returns the
-// median of the quotients, with the smallest and the largest. The base "before" is the client's
-// other version.
+// Ratio divides a client's figure by the base client's figure from the same round, and formats the
+// median, minimum and maximum of the ratios. The base "before" means the same client built with the
+// base version.
 func (r result) Ratio(client, name, base string) string {
 	if " "+base == before {
 		base = client + before
@@ -81,8 +81,8 @@ func (r result) Ratio(client, name, base string) string {
 	return withRange(quotients(r.Figures[client], r.Figures[base], name))
 }
 
-// Growth divides the median of a figure by that in another workload, whose turns were at another
-// time.
+// Growth divides the median of a figure by its median in another workload. Unlike in Ratio, the two
+// were not measured side by side.
 func (r result) Growth(other result, client, name string) string {
 	if r.Median(client, name) == 0 || other.Median(client, name) == 0 {
 		return "–"
@@ -90,19 +90,19 @@ func (r result) Growth(other result, client, name string) string {
 	return digits(r.Median(client, name) / other.Median(client, name))
 }
 
-// Turns says how many turns each client had, and how long a load was measured in each.
-func (r result) Turns() string {
+// Runs describes the number of runs per client and their duration.
+func (r result) Runs() string {
 	text := fmt.Sprint(r.Rounds, " runs")
 	if r.Rounds == 1 {
 		text = "1 run"
 	}
-	if (r.Kind == turn.Load || r.Kind == turn.Fleet) && r.Rounds > 0 {
+	if (r.Kind == benchrun.Load || r.Kind == benchrun.Fleet) && r.Rounds > 0 {
 		text += " of " + fmt.Sprint(r.Length.Seconds(), " s")
 	}
 	return text
 }
 
-// values returns a figure of all turns of a client that have it.
+// values returns a figure's value from each of a client's runs that measured it.
 func (r result) values(client, name string) []float64 {
 	var values []float64
 	for _, f := range r.Figures[client] {
@@ -113,11 +113,12 @@ func (r result) values(client, name string) []float64 {
 	return values
 }
 
-// quotients divides a figure by that of base, for each round in which both have it.
-func quotients(turns, base []turn.Figures, name string) []float64 {
+// quotients divides a figure in runs by the same figure in base, for each round in which both measured
+// it.
+func quotients(runs, base []benchrun.Figures, name string) []float64 {
 	var values []float64
-	for round := range min(len(turns), len(base)) {
-		if value, ok := turns[round][name]; ok && base[round][name] > 0 {
+	for round := range min(len(runs), len(base)) {
+		if value, ok := runs[round][name]; ok && base[round][name] > 0 {
 			values = append(values, value/base[round][name])
 		}
 	}
@@ -133,7 +134,7 @@ func median(values []float64) float64 {
 	return (sorted[(len(sorted)-1)/2] + sorted[len(sorted)/2]) / 2
 }
 
-// withRange writes the median, the smallest and the largest value, or a dash.
+// withRange formats the median, minimum and maximum of values, or returns a dash if there are none.
 func withRange(values []float64) string {
 	switch len(values) {
 	case 0:
@@ -146,13 +147,13 @@ func withRange(values []float64) string {
 
 // recovery formats a recovery time in seconds.
 func recovery(seconds float64) string {
-	if limit := turn.RecoveryLimit.Seconds(); seconds > limit {
+	if limit := benchrun.RecoveryLimit.Seconds(); seconds > limit {
 		return fmt.Sprint("over ", limit)
 	}
 	return fmt.Sprint(seconds)
 }
 
-// count writes a number of failures, or their share. It never rounds to 0.
+// count formats a number or percentage of failures. It never rounds down to 0.
 func count(v float64) string {
 	if v >= 10 {
 		return strconv.FormatFloat(v, 'f', 0, 64)
@@ -169,7 +170,7 @@ func rounded(v float64) string {
 	return report.Grouped(math.Round(v/unit) * unit)
 }
 
-// digits writes three digits, or more before the point.
+// digits formats v with two decimals below 10, one decimal below 100, and none otherwise.
 func digits(v float64) string {
 	switch {
 	case v == 0:

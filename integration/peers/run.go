@@ -11,39 +11,40 @@ import (
 	"strings"
 	"time"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 )
 
-// before ends the name of a client in another version of this library.
+// before is the suffix of a client's name when it is built with the base version of this library.
 const before = " before"
 
 const (
-	turnTimeout  = 3 * time.Minute // what a turn may take beside its load
-	mostFailures = 2               // after so many, a client has no more turns in the workload
+	runTimeout   = 3 * time.Minute // time allowed for a run, in addition to its warm-up and measurement
+	mostFailures = 2               // a client that fails this often skips the workload's remaining rounds
 )
 
-// run is everything that was measured.
-type run struct {
-	Rounds     int           // how often each client has its turn
-	Turn       time.Duration // how long that is measured
+// runner runs workloads and collects their results.
+type runner struct {
+	Rounds     int           // number of runs per client
+	Length     time.Duration // how long each run is measured
 	Clients    []client
 	longRounds int    // if positive, replaces the number of rounds of every workload
-	dir        string // of its temporary files
-	profiles   string // the directory for CPU profiles; "": none
+	dir        string // directory for temporary files
+	profiles   string // directory for CPU profiles; empty disables profiling
 	results    []result
 }
 
-// measure has all clients do a workload, in rounds. The order changes from round to round. A turn
-// that fails is noted in the result, and the others go on. The error is that of ctx.
-func (r *run) measure(ctx context.Context, w workload) (result, error) {
+// measure runs a workload once per round for each client, rotating their order between rounds. A failed
+// run is recorded in the result and does not stop the others. measure returns an error only if ctx is
+// done.
+func (r *runner) measure(ctx context.Context, w workload) (result, error) {
 	began := time.Now()
 	found := result{workload: w, measured: measured{
 		Rounds:  cmp.Or(r.longRounds, min(r.Rounds, cmp.Or(w.mostRounds, r.Rounds))),
-		Length:  max(r.Turn, w.leastTurn),
-		Rough:   r.Rounds < defaultRounds || r.Turn < defaultTurn,
+		Length:  max(r.Length, w.minLength),
+		Rough:   r.Rounds < defaultRounds || r.Length < defaultLength,
 		Day:     began.Format(time.DateOnly),
 		Machine: machine(),
-		Figures: map[string][]turn.Figures{},
+		Figures: map[string][]benchrun.Figures{},
 	}}
 	if w.disk {
 		found.Disk = diskTime()
@@ -51,7 +52,7 @@ func (r *run) measure(ctx context.Context, w workload) (result, error) {
 	for _, c := range r.Clients {
 		if slices.Contains(w.clients, strings.TrimSuffix(c.Name, before)) {
 			found.Clients = append(found.Clients, c)
-			found.Figures[c.Name] = make([]turn.Figures, found.Rounds)
+			found.Figures[c.Name] = make([]benchrun.Figures, found.Rounds)
 		}
 	}
 	failures := map[string]int{}
@@ -82,16 +83,16 @@ func (r *run) measure(ctx context.Context, w workload) (result, error) {
 	return found, nil
 }
 
-// take is one turn of a client, in processes of its own on new servers. With an error, it returns
-// the figures that were measured until then.
-func (r *run) take(ctx context.Context, w workload, c client, round int) (turn.Figures, error) {
+// take performs one run of a client, with new processes and new servers. On error, it also returns the
+// figures measured so far.
+func (r *runner) take(ctx context.Context, w workload, c client, round int) (benchrun.Figures, error) {
 	on, err := c.start(ctx, r.dir, w)
 	if err != nil {
 		return nil, err
 	}
 	task := r.task(w, c, round)
 	task.Addrs = on.Addrs()
-	ctx, cancel := context.WithTimeoutCause(ctx, turnTimeout+task.Warm+task.For, errors.New("the run timed out"))
+	ctx, cancel := context.WithTimeoutCause(ctx, runTimeout+task.Warm+task.For, errors.New("the run timed out"))
 	defer cancel()
 	t := &team{program: c.program, task: task, on: on}
 	f, err := w.play(ctx, w, t)
@@ -105,11 +106,11 @@ func (r *run) take(ctx context.Context, w workload, c client, round int) (turn.F
 	return f, nil
 }
 
-func (r *run) task(w workload, c client, round int) turn.Task {
+func (r *runner) task(w workload, c client, round int) benchrun.Task {
 	t := w.Task
 	t.Client = strings.TrimSuffix(c.Name, before)
-	t.Warm = r.Turn / 3
-	t.For = max(r.Turn, w.leastTurn)
+	t.Warm = r.Length / 3
+	t.For = max(r.Length, w.minLength)
 	if r.profiles != "" && c.Ours {
 		name := fmt.Sprintf("%s-%s-round%d", w.Name, strings.ReplaceAll(c.Name, " ", "-"), round+1)
 		t.Profile = filepath.Join(r.profiles, name)

@@ -9,8 +9,8 @@ import (
 	"slices"
 )
 
-// add adds a result to the run, in place of an earlier one of its workload.
-func (r *run) add(found result) {
+// add stores a result, replacing any earlier result of the same workload.
+func (r *runner) add(found result) {
 	r.results = slices.DeleteFunc(r.results, func(one result) bool { return one.Name == found.Name })
 	r.results = append(r.results, found)
 	position := func(one result) int {
@@ -19,9 +19,8 @@ func (r *run) add(found result) {
 	slices.SortStableFunc(r.results, func(a, b result) int { return position(a) - position(b) })
 }
 
-// save writes all results to a file, by the names of their workloads. The file is never left half
-// written.
-func (r *run) save(path string) error {
+// save writes all results to a file, keyed by workload name. It replaces the file atomically.
+func (r *runner) save(path string) error {
 	all := map[string]measured{}
 	for _, one := range r.results {
 		all[one.Name] = one.measured
@@ -36,8 +35,8 @@ func (r *run) save(path string) error {
 	return os.Rename(path+".new", path)
 }
 
-// restore adds the results that save has written, if the file exists.
-func (r *run) restore(path string) error {
+// restore loads the results written by save, if the file exists.
+func (r *runner) restore(path string) error {
 	data, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil

@@ -10,21 +10,22 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// servers are what a client locks on in one turn. They are new each time, on loopback.
+// servers are the lock servers for one run. Each run starts new ones on loopback.
 type servers interface {
 	Addrs() []string
-	// Close ends the servers. It may be called again.
+	// Close stops the servers. It is idempotent.
 	Close() error
-	// ProcessorTime is what the servers have used, after Close.
+	// ProcessorTime returns the servers' total CPU time. Call it after Close.
 	ProcessorTime() time.Duration
 }
 
-// startRedis starts Redis servers. They write every command to disk before they answer, or nothing.
+// startRedis starts Redis servers. If w.disk is set, they sync every write to disk before replying;
+// otherwise they have no append-only file.
 func startRedis(ctx context.Context, _ string, w workload) (servers, error) {
 	spec := testbed.Spec{Kind: testbed.Process, Nodes: w.nodes}
 	if !w.disk {
@@ -36,7 +37,8 @@ func startRedis(ctx context.Context, _ string, w workload) (servers, error) {
 	return testbed.Start(ctx, spec)
 }
 
-// group is a master with two replicas. Clients get the master's address, as from a service.
+// group is a master with two replicas. Clients connect directly to the master, as with a managed
+// service.
 type group struct {
 	*testbed.Bed
 	master string
@@ -44,10 +46,11 @@ type group struct {
 
 func (g group) Addrs() []string { return []string{g.master} }
 
-// startGroup starts a group, and stores there how many replicas it has, as redlock init does. So
-// this library waits for a replica without a setting, which package turn cannot name.
+// startGroup starts a group and stores its Replicas setting, as redlock init does. This library then
+// waits for a replica without Config.Replicas, which package benchrun cannot use because earlier
+// revisions lack it.
 func startGroup(ctx context.Context, spec testbed.Spec) (_ servers, err error) {
-	spec.Layout, spec.Variants = testbed.Sentinel, []testbed.Variant{testbed.NoLogins} // as the other servers
+	spec.Layout, spec.Variants = testbed.Sentinel, []testbed.Variant{testbed.NoLogins} // like the other servers
 	bed, err := testbed.Start(ctx, spec)
 	if err != nil {
 		return nil, err
@@ -71,28 +74,28 @@ func startGroup(ctx context.Context, spec testbed.Spec) (_ servers, err error) {
 	return group{bed, master}, testbed.Patiently(ctx, locker.Init)
 }
 
-// startOneRedis starts one Redis server, however many the workload has for other clients.
+// startOneRedis starts a single Redis server, regardless of the workload's number of nodes.
 func startOneRedis(ctx context.Context, dir string, w workload) (servers, error) {
 	w.nodes = 1
 	return startRedis(ctx, dir, w)
 }
 
-// hangLast makes the last of some Redis servers stop answering.
+// hangLast pauses the last Redis server, so that it stops responding.
 func hangLast(ctx context.Context, on servers) error {
 	nodes := on.(*testbed.Bed).Nodes()
 	return nodes[len(nodes)-1].Pause(ctx)
 }
 
-// programs are servers of another database than Redis.
+// programs are the server processes of a database other than Redis.
 type programs struct {
 	addrs     []string
 	processes []*exec.Cmd
-	stop      os.Signal // that ends one
-	dir       string    // is removed with them; "": none
+	stop      os.Signal // the signal that stops a server
+	dir       string    // removed by Close, unless empty
 }
 
-// start starts the processes, and returns when all addresses accept connections. After an error
-// nothing is left.
+// start starts the processes, and waits until all addresses accept connections. It cleans up if it
+// fails.
 func (p *programs) start(ctx context.Context) (err error) {
 	defer func() {
 		if err != nil {
@@ -104,7 +107,7 @@ func (p *programs) start(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	return turn.Retry(ctx, func(context.Context) error {
+	return benchrun.Retry(ctx, func(context.Context) error {
 		for _, addr := range p.addrs {
 			conn, err := net.Dial("tcp", addr)
 			if err != nil {
@@ -121,7 +124,7 @@ func (p *programs) Addrs() []string { return p.addrs }
 func (p *programs) Close() error {
 	for _, server := range p.processes {
 		if server.Process != nil {
-			_ = server.Process.Signal(p.stop) // fails when it has ended
+			_ = server.Process.Signal(p.stop) // fails if it has already exited
 			_ = server.Wait()
 		}
 	}
@@ -135,7 +138,7 @@ func (p *programs) ProcessorTime() (cpu time.Duration) {
 	return cpu
 }
 
-// freePorts returns ports on which no program listens.
+// freePorts returns count unused ports.
 func freePorts(count int) ([]string, error) {
 	var ports []string
 	for range count {

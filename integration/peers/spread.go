@@ -11,20 +11,22 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// spread is three processes that share keys. With changes, a fourth one comes and goes.
+// spread returns a workload in which three processes share keys. If withChanges is set, a fourth
+// process joins and leaves.
 func spread(keys int, withChanges bool) workload {
 	return workload{
 		Name:   fmt.Sprint("spread", keys),
 		Title:  report.Grouped(keys) + " keys",
 		family: "spread",
-		Task:   turn.Task{Kind: turn.Member, Keys: keys},
-		play: func(ctx context.Context, w workload, t *team) (turn.Figures, error) {
+		Task:   benchrun.Task{Kind: benchrun.Member, Keys: keys},
+		play: func(ctx context.Context, w workload, t *team) (benchrun.Figures, error) {
 			return playSpread(ctx, w, t, withChanges)
 		},
 		clients: []string{"Fenced"},
@@ -45,27 +47,27 @@ const (
 	megabyte      = 1 << 20
 )
 
-// sharing is a turn in which processes share keys by Spread.
+// sharing is the state of a run in which processes share keys with Spread.
 type sharing struct {
 	*team
 	ttl     time.Duration
 	stage   string
 	owners  owners
-	members []int         // the processes that should have keys
-	leaving int           // the process that has to leave; -1: none
-	alive   []int         // the members, and the one that leaves
-	reports []turn.Report // the last one of each process
-	figures turn.Figures
+	members []int             // the processes that should own keys
+	leaving int               // the process that was told to leave, or -1
+	alive   []int             // the members, plus the process that is leaving
+	reports []benchrun.Report // the latest report from each process
+	figures benchrun.Figures
 }
 
-// playSpread is the stages of a turn, one after the other. Each begins when the keys have settled.
-func playSpread(ctx context.Context, w workload, t *team, withChanges bool) (turn.Figures, error) {
+// playSpread runs the stages in order. Each stage starts once the keys have settled.
+func playSpread(ctx context.Context, w workload, t *team, withChanges bool) (benchrun.Figures, error) {
 	s := &sharing{
 		team:    t,
 		ttl:     cmp.Or(w.TTL, redlock.DefaultTTL),
 		owners:  owners{keys: w.Keys},
 		leaving: -1,
-		figures: turn.Figures{},
+		figures: benchrun.Figures{},
 	}
 	type stage struct {
 		name string
@@ -78,7 +80,7 @@ func playSpread(ctx context.Context, w workload, t *team, withChanges bool) (tur
 	if withChanges {
 		stages = append(stages, stage{"join", s.join}, stage{"end", s.end}, stage{"rejoin", s.join}, stage{"kill", s.crash})
 	}
-	stages = append(stages, stage{"over", s.poll}) // ends the last profile
+	stages = append(stages, stage{"over", s.poll}) // flushes the last profile
 	var err error
 	for _, next := range stages {
 		s.stage = next.name
@@ -93,12 +95,12 @@ func playSpread(ctx context.Context, w workload, t *team, withChanges bool) (tur
 	return s.figures, err
 }
 
-// begin has the first processes call Spread at the same time.
+// begin starts the initial processes, which call Spread simultaneously.
 func (s *sharing) begin(ctx context.Context, processes int) error {
 	if err := s.addMembers(ctx, processes); err != nil {
 		return err
 	}
-	if _, err := s.settle(ctx, turn.Now()); err != nil {
+	if _, err := s.settle(ctx, benchrun.Now()); err != nil {
 		return err
 	}
 	used, err := s.usage(ctx)
@@ -110,14 +112,15 @@ func (s *sharing) begin(ctx context.Context, processes int) error {
 	return nil
 }
 
-// idle measures for one TTL what it costs to keep the keys. Nobody is asked meanwhile.
+// idle measures the cost of holding the keys for one TTL. It does not poll the processes in the
+// meantime.
 func (s *sharing) idle(ctx context.Context) error {
 	first, err := s.usage(ctx)
 	if err != nil {
 		return err
 	}
-	if err := testbed.Sleep(ctx, s.ttl); err != nil {
-		return err
+	if !timing.Sleep(ctx, s.ttl) {
+		return ctx.Err()
 	}
 	last, err := s.usage(ctx)
 	if err != nil {
@@ -137,7 +140,7 @@ func (s *sharing) join(ctx context.Context) error {
 	if err := s.addMembers(ctx, 1); err != nil {
 		return err
 	}
-	changed, err := s.settle(ctx, turn.Now())
+	changed, err := s.settle(ctx, benchrun.Now())
 	if err != nil {
 		return err
 	}
@@ -146,10 +149,10 @@ func (s *sharing) join(ctx context.Context) error {
 	return nil
 }
 
-// end makes the newest member leave.
+// end makes the newest member leave gracefully.
 func (s *sharing) end(ctx context.Context) error {
 	s.leaving = s.removeMember()
-	if _, err := s.settle(ctx, turn.Now()); err != nil {
+	if _, err := s.settle(ctx, benchrun.Now()); err != nil {
 		return err
 	}
 	testbed.KillWorkers(s.started[s.leaving : s.leaving+1])
@@ -165,14 +168,14 @@ func (s *sharing) crash(ctx context.Context) error {
 	}
 	process := s.removeMember()
 	s.alive = slices.Clone(s.members)
-	killed := turn.Now()
+	killed := benchrun.Now()
 	testbed.KillWorkers(s.started[process : process+1])
 	s.owners.kill(process, killed)
 	_, err := s.settle(ctx, killed)
 	return err
 }
 
-// addMembers starts processes. They call Spread with the next poll.
+// addMembers starts count processes. They call Spread on the next poll.
 func (s *sharing) addMembers(ctx context.Context, count int) error {
 	processes, err := s.start(ctx, count, s.task)
 	if err != nil {
@@ -180,7 +183,7 @@ func (s *sharing) addMembers(ctx context.Context, count int) error {
 	}
 	for range processes {
 		s.members = append(s.members, len(s.reports))
-		s.reports = append(s.reports, turn.Report{})
+		s.reports = append(s.reports, benchrun.Report{})
 		s.owners.join()
 	}
 	s.alive = slices.Clone(s.members)
@@ -188,7 +191,7 @@ func (s *sharing) addMembers(ctx context.Context, count int) error {
 	return err
 }
 
-// removeMember returns the newest member, which should have no keys any more.
+// removeMember removes the newest member from s.members and returns it.
 func (s *sharing) removeMember() (process int) {
 	last := len(s.members) - 1
 	process = s.members[last]
@@ -196,12 +199,12 @@ func (s *sharing) removeMember() (process int) {
 	return process
 }
 
-// settle waits until the shares are even, and no function has begun or returned for longer than the
-// members need to hear of each other. It adds the stage's time and its longest gap to the figures.
+// settle waits until the shares are even, and no function has started or returned for longer than it
+// takes the members to exchange heartbeats. It records the stage's duration and its longest gap.
 func (s *sharing) settle(ctx context.Context, from time.Duration) (changes, error) {
 	quiet := s.ttl * 15 / 100
 	for {
-		asked := turn.Now()
+		asked := benchrun.Now()
 		if err := s.poll(ctx); err != nil {
 			return changes{}, err
 		}
@@ -213,8 +216,8 @@ func (s *sharing) settle(ctx context.Context, from time.Duration) (changes, erro
 			return changes{}, fmt.Errorf("not settled after %v: %d functions have begun, and the processes have %v keys",
 				settleTimeout, s.owners.since(from).begun, s.owners.shares())
 		}
-		if err := testbed.Sleep(ctx, pollEvery); err != nil {
-			return changes{}, err
+		if !timing.Sleep(ctx, pollEvery) {
+			return changes{}, ctx.Err()
 		}
 	}
 	changed := s.owners.since(from)
@@ -223,15 +226,15 @@ func (s *sharing) settle(ctx context.Context, from time.Duration) (changes, erro
 	return changed, nil
 }
 
-// poll gets a report from each process that is alive.
+// poll collects a report from each live process.
 func (s *sharing) poll(ctx context.Context) error {
 	var processes []*testbed.Worker
 	for _, process := range s.alive {
 		processes = append(processes, s.started[process])
-		// receive notices when the process has ended.
-		_ = s.started[process].Send(turn.Order{Stage: s.stage, Leave: process == s.leaving})
+		// If the process has exited, receive reports it.
+		_ = s.started[process].Send(benchrun.Order{Stage: s.stage, Leave: process == s.leaving})
 	}
-	reports, err := receive[turn.Report](ctx, processes)
+	reports, err := receive[benchrun.Report](ctx, processes)
 	if err != nil {
 		return err
 	}
@@ -242,19 +245,20 @@ func (s *sharing) poll(ctx context.Context) error {
 	return nil
 }
 
-// used is the processor time since the start, and the memory, of the average member and node.
+// used holds the cumulative CPU time and the memory usage, averaged over the members and over the
+// nodes.
 type used struct {
 	at                      time.Duration
 	process, node           time.Duration
 	processBytes, nodeBytes float64
 }
 
-// usage asks all members and nodes what they have used.
+// usage returns the resource usage of the members and the nodes.
 func (s *sharing) usage(ctx context.Context) (used, error) {
 	if err := s.poll(ctx); err != nil {
 		return used{}, err
 	}
-	u := used{at: turn.Now()}
+	u := used{at: benchrun.Now()}
 	for _, process := range s.members {
 		u.process += s.reports[process].CPU / time.Duration(len(s.members))
 		u.processBytes += float64(s.reports[process].Memory) / float64(len(s.members))
@@ -271,7 +275,7 @@ func (s *sharing) usage(ctx context.Context) (used, error) {
 	return u, nil
 }
 
-// nodeUsage returns the processor time of a Redis server, and the bytes that it has allocated.
+// nodeUsage returns a Redis server's CPU time and its allocated memory in bytes.
 func nodeUsage(ctx context.Context, addr string) (cpu time.Duration, memory float64, err error) {
 	node := redis.NewClient(&redis.Options{Addr: addr})
 	defer node.Close()

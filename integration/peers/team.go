@@ -6,20 +6,20 @@ import (
 	"fmt"
 	"os/exec"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// team is the processes of one turn, and their servers. It is the other side of [turn.Work].
+// team holds the worker processes and the servers of one run. Each process runs [benchrun.Work].
 type team struct {
 	program string
-	task    turn.Task // of each process, unless the workload says otherwise
+	task    benchrun.Task // the default task for each process
 	on      servers
 	started []*testbed.Worker
 }
 
-// start starts some processes with the same task. They are killed when ctx ends.
-func (t *team) start(ctx context.Context, count int, task turn.Task) ([]*testbed.Worker, error) {
+// start starts count processes with the same task. They are killed when ctx is done.
+func (t *team) start(ctx context.Context, count int, task benchrun.Task) ([]*testbed.Worker, error) {
 	var all []*testbed.Worker
 	for range count {
 		name := fmt.Sprint("process", len(t.started)+1)
@@ -38,13 +38,13 @@ func (t *team) start(ctx context.Context, count int, task turn.Task) ([]*testbed
 	return all, nil
 }
 
-// kill returns when all processes have ended.
+// kill kills all processes and waits for them to exit.
 func (t *team) kill() { testbed.KillWorkers(t.started) }
 
-// ask sends a message to all processes, and then returns the reply of each.
+// ask sends a message to all processes, and returns their replies.
 func ask[T any](ctx context.Context, processes []*testbed.Worker, message any) ([]T, error) {
 	for _, process := range processes {
-		_ = process.Send(message) // receive notices when it has ended
+		_ = process.Send(message) // if it has exited, receive reports it
 	}
 	return receive[T](ctx, processes)
 }

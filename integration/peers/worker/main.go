@@ -7,12 +7,12 @@ import (
 	"log"
 	"os"
 
-	"github.com/quorumlock/quorumlock/integration/peers/turn"
+	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
 )
 
 func main() {
 	log.SetFlags(0)
-	if err := turn.Work(context.Background(), os.Stdin, os.Stdout); err != nil {
+	if err := benchrun.Work(context.Background(), os.Stdin, os.Stdout); err != nil {
 		log.Fatal(err)
 	}
 }

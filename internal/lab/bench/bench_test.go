@@ -2,12 +2,14 @@ package bench
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"math"
 	"os"
 	"os/exec"
+	"regexp"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -15,13 +17,14 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
+	"github.com/quorumlock/quorumlock/docs"
 	"github.com/quorumlock/quorumlock/internal/inherited"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// workerVariable makes this test binary a process of the load.
+// workerVariable makes this test binary act as a client process.
 const workerVariable = "QUORUMLOCK_TEST_WORKER"
 
 func TestMain(m *testing.M) {
@@ -39,7 +42,7 @@ func TestMain(m *testing.M) {
 	}
 }
 
-// quick is a short run on nodes in memory.
+// quick returns the configuration of a short run on in-memory nodes.
 func quick() Config {
 	return Config{
 		Load:  Load{Processes: 1, Workers: 4, Keys: "distinct", Duration: 400 * time.Millisecond, TTL: 2 * time.Second, MaxTTL: 2 * time.Second},
@@ -53,8 +56,8 @@ func quick() Config {
 	}
 }
 
-// Four workers that hold each lock for 50 ms get as many locks in a second as their keys allow. In
-// fake time locking takes no time.
+// Four workers that hold each lock for 50 ms acquire as many locks per second as their keys allow.
+// Locking itself is instantaneous in fake time.
 func TestLoads(t *testing.T) {
 	for _, c := range []struct {
 		load   Load
@@ -70,11 +73,12 @@ func TestLoads(t *testing.T) {
 		{Load{Keys: "1000"}, 80, 18},
 		{Load{Keys: "distinct", Plain: true}, 80, 20},
 		{Load{Keys: "distinct", Rate: 40}, 40, 10},
+		{Load{Keys: "distinct", Rate: 1e9}, 80, 20},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			task := task{Load: c.load, Prefix: "test/"}
 			task.Processes, task.Workers, task.Hold, task.Duration = 1, 4, 50*time.Millisecond, time.Second
-			m, r := newMeter(4), newResult(task.Load)
+			m, r := newMeter(task.Load), newResult(task.Load)
 			cfg := redlock.Config{Observer: m.observer()}
 			if task.Plain {
 				cfg.Mode = redlock.Plain
@@ -94,11 +98,36 @@ func TestLoads(t *testing.T) {
 	}
 }
 
-// With a rate, a stall shows in every lock that it delayed, and not only in one for each worker.
+// A long hold does not lower the rate. One that outlasts the run yields no rate rather than a wrong one.
+func TestRateWithLongHold(t *testing.T) {
+	for hold, want := range map[time.Duration]int64{3 * time.Second: 80, 4500 * time.Millisecond: 0, time.Hour: 0} {
+		synctest.Test(t, func(t *testing.T) {
+			task := task{Load: Load{Processes: 1, Workers: 200, Keys: "distinct", Rate: 20, Hold: hold, Duration: 4 * time.Second}}
+			m, r := newMeter(task.Load), newResult(task.Load)
+			err := task.run(t.Context(), redlocktest.Start(t, 1).Locker(redlock.Config{}), m, time.Now(), func(sent *Result) error {
+				r.add(sent, len(r.Series))
+				return nil
+			})
+			if err != nil || math.Abs(float64(r.Locks-want)) > 1 {
+				t.Errorf("hold %v: got %d locks, want %d; %v", hold, r.Locks, want, err)
+			}
+		})
+	}
+}
+
+// The due times of a tiny rate do not overflow into the past.
+func TestTinyRate(t *testing.T) {
+	task := task{Load: Load{Processes: 1, Workers: 1, Rate: 1e-300}}
+	if due := task.spec(nil, nil).Due(0, 1); due < 24*time.Hour {
+		t.Errorf("the second lock is due after %v", due)
+	}
+}
+
+// With a rate, a stall shows in every lock that it delayed, not just in one lock per worker.
 func TestStallShows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		task := task{Load: Load{Processes: 1, Workers: 4, Keys: "distinct", Rate: 100, Duration: time.Second}}
-		m, lock := newMeter(4), Latency{}
+		m, lock := newMeter(task.Load), Latency{}
 		nodes := redlocktest.Start(t, 3)
 		locker := nodes.Locker(redlock.Config{Observer: m.observer()})
 		time.AfterFunc(500*time.Millisecond, func() { nodes.Hang() })
@@ -113,9 +142,84 @@ func TestStallShows(t *testing.T) {
 	})
 }
 
-// Processes lock on a user's nodes, of which all must be given, while a link is slow. Events tell
-// of the fault, all nodes are measured, and none remembers the proxy. The result fits terminals.
-// When a process fails at the start, the error says why, and no key is left.
+// With a rate, the latency includes every lock that was due, even if the nodes hang until the end and most
+// of those locks never start. That holds for stalls shorter than unfinishedAfter too.
+func TestOverdueLocksCount(t *testing.T) {
+	for _, duration := range []time.Duration{time.Second, 4 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			task := task{Load: Load{Processes: 1, Workers: 2, Keys: "distinct", Rate: 1000, Duration: duration}}
+			m, r, nodes := newMeter(task.Load), newResult(task.Load), redlocktest.Start(t, 3)
+			time.AfterFunc(task.warmup()+duration/2, func() { nodes.Hang() })
+			err := task.run(t.Context(), nodes.Locker(redlock.Config{}), m, time.Now(), func(sent *Result) error {
+				r.add(sent, len(r.Series))
+				return nil
+			})
+			near := func(got, want float64) bool { return math.Abs(got-want) <= 0.02*want }
+			due := milliseconds(duration) // one per millisecond
+			if err != nil || !near(float64(r.Lock.count()), due) || !near(float64(r.Locks), due/2) || !near(r.Lock.at(75), due/4) || !near(r.Lock.at(100), due/2) {
+				t.Errorf("%v: got %d locks, %d latencies, a p75 of %v ms and a maximum of %v ms; %v", duration, r.Locks, r.Lock.count(), r.Lock.at(75), r.Lock.at(100), err)
+			}
+			if want := max(0, due/2-1000); !near(float64(r.Unfinished), want) {
+				t.Errorf("%v: got %d unfinished locks, want %v", duration, r.Unfinished, want)
+			}
+		})
+	}
+}
+
+// The backlog of an overloaded or stalled warm-up counts neither as due nor as latency.
+func TestWarmupBacklogIsDropped(t *testing.T) {
+	for _, hang := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			task := task{Load: Load{Processes: 1, Workers: 2, Keys: "distinct", Rate: 5000, Hold: 20 * time.Millisecond, Duration: time.Second}}
+			m, r, nodes := newMeter(task.Load), newResult(task.Load), redlocktest.Start(t, 3)
+			if hang {
+				time.AfterFunc(task.warmup()/2, func() { nodes.Hang() })
+			}
+			err := task.run(t.Context(), nodes.Locker(redlock.Config{Observer: m.observer()}), m, time.Now(), func(sent *Result) error {
+				r.add(sent, len(r.Series))
+				return nil
+			})
+			r.finish(task.Duration)
+			notes := fmt.Sprint(r.incidents(true))
+			// Each worker may still be busy with one lock from the warm-up.
+			if n := r.Lock.count(); err != nil || n < 4998 || n > 5002 || r.Lock.at(99) > 1010 || !strings.Contains(notes, "of the 5,000 locks") {
+				t.Errorf("hang %v: got %d latencies; %v\n%s", hang, n, err, notes)
+			}
+		})
+	}
+}
+
+// Nodes write to disk as the deployment guide prescribes, and have a restart wait after a crash, which the
+// result records. Durable nodes have none.
+func TestPersistence(t *testing.T) {
+	guide := regexp.MustCompile(`\nappendfsync (\w+)`).FindStringSubmatch(docs.Deploy)[1]
+	for durable, want := range map[bool]string{false: guide, true: "always"} {
+		t.Run(want, func(t *testing.T) {
+			t.Parallel()
+			cfg := quick()
+			cfg.Nodes.Kind, cfg.Durable, cfg.Rate, cfg.Duration = testbed.Process, durable, 50, 3*time.Second
+			cfg.Faults = []testbed.Fault{{Kind: testbed.Kill, Target: "#2", Length: time.Millisecond}}
+			r, err := Run(t.Context(), cfg)
+			if errors.Is(err, testbed.ErrMissing) && os.Getenv("CI") == "" {
+				t.Skip(err)
+			} else if err != nil {
+				t.Fatal(err)
+			}
+			var page strings.Builder
+			if err := r.Page().Write(&page); err != nil || !strings.Contains(page.String(), "appendfsync "+want) {
+				t.Errorf("the page does not name the setting; got %q, %v", r.Appendfsync, err)
+			}
+			waited := len(r.RestartWaits) == 1 && r.RestartWaits[0].Node == 1
+			if marked := strings.Contains(page.String(), "<title>restart wait</title>"); waited == durable || marked == durable {
+				t.Errorf("got the restart waits %+v; marked in the chart: %v", r.RestartWaits, marked)
+			}
+		})
+	}
+}
+
+// Processes lock on existing nodes, which must all be listed, while a link is slow. Events report the
+// fault, all nodes are measured, and none stores the proxy's address. The result fits in 80 columns.
+// If a process fails at the start, the error says why, and no key is left behind.
 func TestRun(t *testing.T) {
 	nodes, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Embedded, Nodes: 3})
 	if err != nil {
@@ -197,12 +301,12 @@ func TestInterrupt(t *testing.T) {
 	}
 }
 
-// When the library grants nothing, the summary counts lost leases and calls that still wait. The
-// last point has only locks, as all others.
+// When the library grants nothing, the summary counts lost leases and calls that still wait. Like
+// every point of the chart, the last one counts only completed locks.
 func TestCollapseShows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		task := task{Load: Load{Processes: 1, Workers: 4, Keys: "distinct", Hold: 10 * time.Millisecond, Duration: 10 * time.Second, Leases: 7}}
-		m, nodes := newMeter(4), redlocktest.Start(t, 3)
+		m, nodes := newMeter(task.Load), redlocktest.Start(t, 3)
 		locker := nodes.Locker(redlock.Config{TTL: 3 * time.Second, Observer: m.observer()})
 		var err error
 		if m.leases, err = task.hold(t.Context(), locker); err != nil {
@@ -214,19 +318,38 @@ func TestCollapseShows(t *testing.T) {
 			r.add(sent, len(r.Series))
 			return nil
 		})
-		// Of the five seconds, a worker spends up to one TTL in Unlock.
+		// A worker may spend up to one TTL of the five seconds in Unlock.
 		if last := r.Series[len(r.Series)-1]; err != nil || r.Others.Lost != 7 || r.Unfinished != 4 || r.Lock.at(100) < 2000 || last.P99 != 0 {
 			t.Errorf("got %d lost leases and %d unfinished calls, of %v ms, and at last %s; %v", r.Others.Lost, r.Unfinished, r.Lock.at(100), &last, err)
 		}
 	})
 }
 
-// When a process fails after it has measured, the result says why.
+// If a process fails after sending its measurements, the result reports why.
 func TestWorkerFails(t *testing.T) {
 	cfg := quick()
 	cfg.Worker = func() *exec.Cmd { return exec.Command("env", workerVariable+"=fails late", os.Args[0]) }
 	r, err := Run(t.Context(), cfg)
 	if err != nil || r.Locks == 0 || !strings.Contains(fmt.Sprint(r.Problem()), "no memory") {
 		t.Errorf("got %+v, %v", r, err)
+	}
+}
+
+// The result names the most common reason for failed requests, even if it was not the last one, and even
+// if the numbers in it vary.
+func TestCommonFailure(t *testing.T) {
+	r := newResult(Load{Processes: 1, Duration: time.Second})
+	for interval, text := range []string{"OOM at 9 bytes", "timeout", "OOM at 10 bytes", "OOM at 11 bytes", "timeout"} {
+		sent := newResult(Load{})
+		sent.node(fmt.Sprint("node", interval%2)).record(redlock.Answer{Err: errors.New(text)})
+		r.add(sent, interval)
+	}
+	r.PerWorker = []int64{0}
+	r.finish(time.Second)
+	if text, want := Text(r.Page()), "5 requests to the nodes failed. Most common reason (3): OOM at "; !strings.Contains(text, want) {
+		t.Errorf("want %q in:\n%s", want, text)
+	}
+	if data, err := json.Marshal(r); !regexp.MustCompile(`"common_failure":{"reason":"OOM at \d+ bytes","count":3}`).Match(data) {
+		t.Errorf("got %s, %v", data, err)
 	}
 }

@@ -19,13 +19,13 @@ type Curve struct {
 	failed error // why the step after the last one in Steps failed
 }
 
-// RunCurve measures with each number of callers in turn. If a step fails or ctx is canceled, it
-// returns the steps so far, or an error if there are none.
+// RunCurve measures each number of callers in order. If a step fails or ctx is canceled, it returns the
+// steps so far, or an error if there are none.
 func RunCurve(ctx context.Context, cfg Config, callers []int) (*Curve, error) {
 	c := &Curve{}
 	for i, workers := range callers {
 		cfg.Workers = workers
-		cfg.Notify(Event{Text: fmt.Sprintf("run %d of %d: %s", i+1, len(callers), plural(workers, "caller"))})
+		cfg.Notify(Event{Text: fmt.Sprintf("run %d of %d: %s", i+1, len(callers), report.Count(workers, "caller"))})
 		result, err := Run(ctx, cfg)
 		if result != nil {
 			c.Steps = append(c.Steps, result)
@@ -47,7 +47,7 @@ func (c *Curve) Problem() error {
 	var all []error
 	for _, r := range c.Steps {
 		if err := r.Problem(); err != nil {
-			all = append(all, fmt.Errorf("%s: %w", plural(r.Load.Workers, "caller"), err))
+			all = append(all, fmt.Errorf("%s: %w", report.Count(r.Load.Workers, "caller"), err))
 		}
 	}
 	if c.failed != nil && !c.Interrupted {
@@ -72,9 +72,9 @@ func (c *Curve) Page() *report.Page {
 	return &report.Page{
 		Title: "How locking scales with callers",
 		Lead: slices.Concat(
-			[]string{fmt.Sprintf("Throughput was highest with %s, at %s locks/s.", plural(peak.Load.Workers, "caller"), report.Grouped(peak.PerSecond))},
-			first.describeLoad("up to "+plural(most, "caller")),
-			first.describeSetup(first.describeNodes()),
+			[]string{fmt.Sprintf("Throughput was highest with %s, at %s.", report.Count(peak.Load.Workers, "caller"), peak.headline())},
+			first.describeLoad("up to "+report.Count(most, "caller")),
+			[]string{first.describeServers(first.describeNodes()), first.describeMachine()},
 		),
 		Blocks: []report.Block{
 			{Heading: "Throughput", Text: "Locks acquired and released per second. A caller is a goroutine that locks and unlocks in a loop.", Chart: throughput},
@@ -82,7 +82,8 @@ func (c *Curve) Page() *report.Page {
 			{Heading: "Lost leases", Text: "How many long-lived leases were lost while the callers were running in the same process.", Chart: lost},
 			{Heading: "Results", Table: c.table()},
 		},
-		Footer: c.notes(),
+		Warnings: warnIfPartial(c.Interrupted),
+		Footer:   c.notes(),
 	}
 }
 
@@ -124,12 +125,9 @@ func (c *Curve) notes() []string {
 		"Idle p50 and p99 are the time that a separate process took to lock a free key.",
 	}
 	for _, r := range c.Steps {
-		for _, text := range r.incidents() {
-			notes = append(notes, plural(r.Load.Workers, "caller")+": "+text)
+		for _, text := range r.incidents(true) {
+			notes = append(notes, report.Count(r.Load.Workers, "caller")+": "+text)
 		}
-	}
-	if c.Interrupted {
-		notes = append(notes, interruptedNote)
 	}
 	return notes
 }

@@ -20,10 +20,12 @@ func (l Latency) MarshalJSON() ([]byte, error) {
 	return fmt.Appendf(nil, format, l.at(50), l.at(99), l.at(99.9), l.at(100)), nil
 }
 
-func (l Latency) record(d time.Duration) {
+func (l Latency) record(d time.Duration) { l.recordMany(d, 1) }
+
+func (l Latency) recordMany(d time.Duration, count int64) {
 	micros := float64(max(1, d.Microseconds()))
 	bucket := int(math.Round(100 * math.Log(micros)))
-	l[bucket]++
+	l[bucket] += count
 }
 
 func (l Latency) merge(more Latency) {
@@ -81,7 +83,7 @@ func percentileChart(lines []report.Line) *report.Chart {
 	}
 }
 
-// text formats a percentile for people.
+// text formats a percentile for display.
 func (l Latency) text(percent float64) string {
 	if len(l) == 0 {
 		return "-"
@@ -89,5 +91,9 @@ func (l Latency) text(percent float64) string {
 	return short(l.at(percent))
 }
 
+func milliseconds(d time.Duration) float64 { return float64(d) / float64(time.Millisecond) }
+
 // short formats a number of milliseconds.
-func short(ms float64) string { return report.Short(time.Duration(ms * float64(time.Millisecond))) }
+func short(ms float64) string {
+	return report.Short(time.Duration(math.Round(ms * float64(time.Millisecond))))
+}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/bench/load"
+	"github.com/quorumlock/quorumlock/internal/lab/report"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -30,8 +31,14 @@ type Load struct {
 	Leases int `json:"leases,omitempty"`
 }
 
-// warmup is how long the workers run before the measurement starts.
-func (l *Load) warmup() time.Duration { return min(time.Second, l.Duration/4) }
+// warmup is how long the workers run before the measurement starts. A lock is counted when it is
+// released, so the count reaches its steady rate only after one hold.
+func (l *Load) warmup() time.Duration {
+	if l.Hold >= l.Duration { // Don't wait for up to an hour. No lock is counted, and the result says why.
+		return 0
+	}
+	return min(time.Second, l.Duration/4) + l.Hold
+}
 
 // interval is the time between two points of a chart.
 func (l *Load) interval() time.Duration { return max(100*time.Millisecond, l.Duration/100) }
@@ -80,11 +87,11 @@ func (k Keys) describe() string {
 	case kind == "sets":
 		return fmt.Sprintf("%d of 100 keys at once, chosen at random", n)
 	case kind == "slots":
-		return "a shared semaphore with " + plural(n, "slot")
+		return "a shared semaphore with " + report.Count(n, "slot")
 	case kind == "readers":
 		return fmt.Sprintf("one shared key, %d%% read locks", n)
 	case n > 1:
-		return "one of " + plural(n, "key") + ", chosen at random"
+		return "one of " + report.Count(n, "key") + ", chosen at random"
 	}
 	return "one key shared by all workers"
 }

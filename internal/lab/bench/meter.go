@@ -14,17 +14,20 @@ import (
 // meter collects the measurements of one process. It is safe for concurrent use.
 type meter struct {
 	leases []*redlock.Lease // held for the whole run
+	paced  bool             // the load has a rate
 	cpu    time.Duration    // CPU time at the start of the interval
 
-	mu      sync.Mutex // guards the fields below
-	begin   time.Time  // begin and end bound the measurement
-	end     time.Time
-	now     *Result // the current interval
-	workers []int64 // locks acquired by each worker
+	mu         sync.Mutex // guards the fields below
+	begin      time.Time  // begin and end bound the measurement
+	end        time.Time
+	now        *Result // the current interval
+	workers    []int64 // locks acquired by each worker
+	waited     Latency // the waiting times of the locks that were still due at the end
+	unfinished int64   // how many of those exceeded unfinishedAfter
 }
 
-func newMeter(workers int) *meter {
-	return &meter{workers: make([]int64, workers), now: newResult(Load{})}
+func newMeter(l Load) *meter {
+	return &meter{paced: l.Rate > 0, workers: make([]int64, l.Workers), now: newResult(Load{}), waited: Latency{}}
 }
 
 // measure sets the period in which events are counted. The bounds are explicit because the goroutine
@@ -44,16 +47,20 @@ func (m *meter) count(add func()) {
 	}
 }
 
-// record counts a cycle of a worker.
+// record counts one lock-and-unlock cycle of a worker.
 func (m *meter) record(c load.Cycle) {
 	if c.Abandoned { // last counts it as still waiting
 		return
 	}
-	m.count(func() {
-		if !c.Locked {
-			m.now.Errors["lock: "+kindOf(c.Err)]++
-			return
-		}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	switch now := time.Now(); {
+	case now.Before(m.begin):
+	case !now.Before(m.end): // The lock was due in time, but last has not been called yet.
+		m.recordWait(c.Lock, 1)
+	case !c.Locked:
+		m.now.Errors["lock: "+kindOf(c.Err)]++
+	default:
 		m.now.Locks++
 		m.workers[c.Worker]++
 		m.now.Lock.record(c.Lock)
@@ -61,7 +68,18 @@ func (m *meter) record(c load.Cycle) {
 		if c.Err != nil {
 			m.now.Errors["unlock: "+kindOf(c.Err)]++
 		}
-	})
+	}
+}
+
+// recordWait counts locks that were still due at the end. Without a rate, every worker is always in the
+// middle of a call, so only a long wait means anything. m.mu must be held.
+func (m *meter) recordWait(waited time.Duration, count int64) {
+	if waited > unfinishedAfter {
+		m.unfinished += count
+	}
+	if m.paced || waited > unfinishedAfter {
+		m.waited.recordMany(waited, count)
+	}
 }
 
 // kindOf returns the text of the sentinel error that err matches.
@@ -105,17 +123,19 @@ func (m *meter) next() *Result {
 	return over
 }
 
-// last stops counting and returns the final interval, including the totals that are known only at
-// the end. waiting lists how long each pending Lock call has been blocked.
-func (m *meter) last(waiting []time.Duration) *Result {
-	m.measure(time.Time{}, time.Time{})
-	r := m.next()
-	r.PerWorker = m.workers
-	for _, waited := range waiting {
-		if waited > unfinishedAfter {
-			r.Waited.record(waited)
-		}
+// last returns the final interval, including the totals that are known only at the end.
+func (m *meter) last(workers *load.Generator) *Result {
+	m.mu.Lock() // Workers block in record, so they cannot work off the backlog while it is counted.
+	for _, waited := range workers.Waiting() {
+		m.recordWait(waited, 1)
 	}
+	workers.Backlog(m.recordWait)
+	waited, unfinished := m.waited, m.unfinished
+	m.begin, m.end, m.waited = time.Time{}, time.Time{}, Latency{} // Nothing counts from now on.
+	m.mu.Unlock()
+
+	r := m.next()
+	r.PerWorker, r.Waited, r.Unfinished = m.workers, waited, unfinished
 	for _, lease := range m.leases {
 		if lease.Err() != nil {
 			r.Others.Lost++

@@ -37,9 +37,9 @@ func (r *Result) Page() *report.Page {
 	return &report.Page{
 		Title: "Lock latency and throughput",
 		Lead: slices.Concat(
-			[]string{report.Grouped(r.PerSecond) + " locks/s"},
-			r.describeLoad(plural(r.Load.Workers, "worker")),
-			r.describeSetup(r.describeNodes()),
+			[]string{r.headline()},
+			r.describeLoad(report.Count(r.Load.Workers, "worker")),
+			[]string{r.describeServers(r.describeNodes()), r.describeMachine()},
 		),
 		Blocks: []report.Block{
 			{
@@ -62,15 +62,40 @@ func (r *Result) Page() *report.Page {
 				Table: r.nodeTable(),
 			},
 		},
-		Footer: r.notes(),
+		Warnings: warnIfPartial(r.Interrupted),
+		Footer:   r.notes(),
 	}
+}
+
+func warnIfPartial(interrupted bool) []string {
+	if interrupted {
+		return []string{interruptedNote}
+	}
+	return nil
+}
+
+func (r *Result) headline() string {
+	text := report.Grouped(r.PerSecond) + " locks/s"
+	if len(r.RTT) > 0 {
+		text += " with a simulated RTT of " + r.roundTrips()
+	}
+	return text
+}
+
+// roundTrips lists the simulated round-trip times.
+func (r *Result) roundTrips() string {
+	var times []string
+	for _, ms := range r.RTT {
+		times = append(times, short(ms))
+	}
+	return strings.Join(times, ", ")
 }
 
 // describeLoad says what the workers did.
 func (r *Result) describeLoad(workers string) []string {
 	l := &r.Load
 	if l.Processes > 1 {
-		workers += " in each of " + plural(l.Processes, "process")
+		workers += " in each of " + report.Count(l.Processes, "process")
 	}
 	pace := "as fast as possible"
 	if l.Rate > 0 {
@@ -90,31 +115,29 @@ func (r *Result) describeNodes() string {
 	if r.Layout != testbed.Independent {
 		return testbed.Spec{Kind: r.Kind, Layout: r.Layout}.Describe()
 	}
-	return plural(len(r.Nodes), nodeNouns[r.Kind])
+	return report.Count(len(r.Nodes), nodeNouns[r.Kind])
 }
 
-// describeSetup says where the benchmark ran: the nodes, their round-trip times and the machine.
-func (r *Result) describeSetup(nodes string) []string {
-	switch version := r.Nodes[0].Version; {
-	case r.Kind == testbed.Embedded:
-		nodes += " (slower than real Redis)"
-	case version == "": // the node did not respond
-	case r.Kind != "" && r.Layout == testbed.Independent:
-		nodes += " (version " + version + ", appendfsync always)"
-	default:
-		nodes += " (version " + version + ")"
+// describeServers says which Redis the nodes ran, and how it wrote to disk.
+func (r *Result) describeServers(nodes string) string {
+	if r.Kind == testbed.Embedded {
+		return "Nodes: " + nodes + " (slower than real Redis; no persistence)"
 	}
-	lines := []string{"Nodes: " + nodes}
-	var times []string
-	for _, ms := range r.RTT {
-		times = append(times, short(ms))
+	details := "appendfsync " + r.Appendfsync
+	if r.Appendfsync == "off" {
+		details = "appendonly no"
 	}
-	if len(times) == 1 {
-		lines = append(lines, "Simulated round-trip time: "+times[0]+" to every node")
-	} else if len(times) > 1 {
-		lines = append(lines, "Simulated round-trip times: "+strings.Join(times, ", "))
+	if version := r.Nodes[0].Version; version != "" { // It is empty if the node did not respond.
+		details = "version " + version + ", " + details
 	}
-	return append(lines, "Machine: "+r.Machine+", "+r.Started.Format(time.DateTime))
+	if r.Durable {
+		details += ", durable"
+	}
+	return "Nodes: " + nodes + " (" + details + ")"
+}
+
+func (r *Result) describeMachine() string {
+	return "Machine: " + r.Machine + ", " + r.Started.Format(time.DateTime)
 }
 
 func (r *Result) latencyTable() *report.Table {
@@ -129,21 +152,42 @@ func (r *Result) latencyTable() *report.Table {
 
 func (r *Result) nodeTable() *report.Table {
 	table := &report.Table{
-		Head: []string{"node", "granted", "refused", "failed", "p50", "p99", "last error"},
+		Head: slices.Concat([]string{"node"}, r.placeHead(), []string{"granted", "refused", "failed", "p50", "p99", "last error"}),
 		Tail: true,
 	}
 	for _, n := range r.Nodes {
-		table.Rows = append(table.Rows, []string{
-			n.Addr,
+		table.Rows = append(table.Rows, slices.Concat([]string{n.Addr}, r.place(n), []string{
 			report.Grouped(n.Granted),
 			report.Grouped(n.Refused),
 			report.Grouped(n.Failed),
 			n.Answer.text(50),
 			n.Answer.text(99),
 			n.Error,
-		})
+		}))
 	}
 	return table
+}
+
+// placeHead returns the heads of the columns that [Result.place] fills.
+func (r *Result) placeHead() (head []string) {
+	if r.Zones != nil {
+		head = append(head, "zone")
+	}
+	if r.RTT != nil {
+		head = append(head, "RTT")
+	}
+	return head
+}
+
+// place returns a node's zone and its simulated round-trip time, if the run has those.
+func (r *Result) place(n NodeResult) (cells []string) {
+	if r.Zones != nil {
+		cells = append(cells, n.Zone)
+	}
+	if r.RTT != nil {
+		cells = append(cells, short(n.RTT))
+	}
+	return cells
 }
 
 func (r *Result) latencyChart() *report.Chart {
@@ -167,7 +211,7 @@ func (r *Result) memoryChart() *report.Chart {
 	})
 }
 
-// chart plots values over time, and shades the periods with faults.
+// chart plots values over time, and shades the faults and the restart waits.
 func (r *Result) chart(y report.Axis, names []string, values func(Point) []float64) *report.Chart {
 	seconds := func(v float64) string { return fmt.Sprintf("%g s", math.Round(v*100)/100) }
 	c := &report.Chart{
@@ -182,6 +226,9 @@ func (r *Result) chart(y report.Axis, names []string, values func(Point) []float
 			From: r.secondsAt(f.Started),
 			To:   r.secondsAt(f.Over),
 		})
+	}
+	for _, w := range r.RestartWaits {
+		c.Bands = append(c.Bands, report.Band{Name: report.RestartWait, From: w.From, To: min(w.To, r.Seconds)})
 	}
 	return c
 }
@@ -200,29 +247,45 @@ func (r *Result) notes() []string {
 		note("%.0f%% of locks were handed off between workers in the same process.", 100*float64(r.Handoffs)/float64(r.Locks))
 		note("On average, a lock needed %.2f rounds of requests to the nodes.", float64(r.Rounds)/float64(r.Locks))
 		if r.Fewest == r.Most {
-			note("Each worker acquired %s.", plural(r.Most, "lock"))
+			note("Each worker acquired %s.", report.Count(r.Most, "lock"))
 		} else {
 			note("Each worker acquired between %s and %s locks.", report.Grouped(r.Fewest), report.Grouped(r.Most))
 		}
 	}
-	if r.Unfinished > 0 {
-		note("When the run ended, %s had been waiting for more than %v. Lock latency includes that wait.", plural(r.Unfinished, "call"), unfinishedAfter)
-	}
-	notes = append(notes, r.incidents()...)
-	if r.Interrupted {
-		note(interruptedNote)
-	}
+	notes = append(notes, r.incidents(true)...)
 	return notes
 }
 
-// incidents lists the errors and the faults.
-func (r *Result) incidents() []string {
+// incidents lists the errors and, if full is set, also the failed requests, the unfinished locks, the faults
+// and the restart waits.
+func (r *Result) incidents(full bool) []string {
 	var all []string
 	for _, text := range slices.Sorted(maps.Keys(r.Errors)) {
-		all = append(all, fmt.Sprintf("%s failed: %s", plural(r.Errors[text], "call"), text))
+		all = append(all, fmt.Sprintf("%s failed: %s", report.Count(r.Errors[text], "call"), text))
+	}
+	if !full || r.majorityKilled() {
+		return all
+	}
+	if common := r.CommonFailure; common.Count > 0 {
+		var failed int64
+		for _, n := range r.Nodes {
+			failed += n.Failed
+		}
+		all = append(all, fmt.Sprintf("%s to the nodes failed. Most common reason (%s): %s", report.Count(failed, "request"), report.Grouped(common.Count), common.Reason))
+	}
+	// The count of latencies is not exact, because it includes calls that began during the warm-up.
+	due := int64(math.Round(r.Load.Rate * r.Seconds))
+	if min(due, r.Lock.count())-r.Locks > max(1, due/100) {
+		all = append(all, fmt.Sprintf("Only %s of the %s locks that were due were completed. Lock latency includes how long the others had waited by the end.",
+			report.Grouped(r.Locks), report.Grouped(due)))
+	} else if r.Unfinished > 0 {
+		all = append(all, fmt.Sprintf("When the run ended, %s had been waiting for more than %v. Lock latency includes that wait.", report.Count(r.Unfinished, "call"), unfinishedAfter))
 	}
 	for _, f := range r.Faults {
 		all = append(all, fmt.Sprintf("Injected %s from %.2fs to %.2fs", faultText(f), r.secondsAt(f.Started), r.secondsAt(f.Over)))
+	}
+	for _, w := range r.RestartWaits {
+		all = append(all, fmt.Sprintf("Node %d was in a restart wait from %.2fs to %.2fs", w.Node+1, w.From, w.To))
 	}
 	return all
 }

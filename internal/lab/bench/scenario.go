@@ -8,33 +8,37 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/delay"
 )
 
-// Scenario is the condition of the first node for a whole run. The zero value means [Healthy].
+// Scenario is the condition of the nodes for a whole run. The zero value means [Healthy].
 type Scenario string
 
 const (
-	Healthy Scenario = "healthy"
-	Slow    Scenario = "slow" // its round trips take SlowBy longer
-	Dead    Scenario = "dead" // it is killed before the warm-up
+	Healthy  Scenario = "healthy"
+	Slow     Scenario = "slow"      // the first node's round trips take SlowBy longer
+	Dead     Scenario = "dead"      // the first node is killed before the warm-up
+	ZoneLost Scenario = "zone-lost" // so are all nodes of the worst zone; requires [Config.Zones]
 )
 
 // SlowBy is the delay of the slow node.
 const SlowBy = 20 * time.Millisecond
 
-// String describes the scenario for people.
+// String returns a human-readable description of the scenario.
 func (s Scenario) String() string {
 	switch s {
 	case Slow:
 		return "one node slow"
 	case Dead:
 		return "one node dead"
+	case ZoneLost:
+		return "zone lost"
 	}
 	return "healthy"
 }
 
-// condition describes the state of the nodes for people. Nodes that faults hit are not healthy.
+// condition returns a human-readable description of the nodes' state. Nodes that are targeted by faults
+// do not count as healthy.
 func condition(s Scenario, faults int) string {
 	if faults > 0 {
-		return "faults injected"
+		return "faults"
 	}
 	return s.String()
 }
@@ -74,10 +78,18 @@ func (r *run) removeDistance() {
 	}
 }
 
-// killNode kills the first node if the scenario calls for it.
-func (r *run) killNode(ctx context.Context) error {
-	if r.Scenario != Dead {
-		return nil
+// killNodes kills the nodes that are down in the scenario.
+func (r *run) killNodes(ctx context.Context) error {
+	if r.Scenario == ZoneLost {
+		r.result.LostZone = worstZone(r.Zones, r.RTT)
 	}
-	return r.nodes.Nodes()[0].Kill(ctx)
+	for i, node := range r.nodes.Nodes() {
+		if (r.Scenario == Dead && i == 0) || (r.Scenario == ZoneLost && r.Zones[i] == r.result.LostZone) {
+			if err := node.Kill(ctx); err != nil {
+				return err
+			}
+			r.result.killed++
+		}
+	}
+	return nil
 }

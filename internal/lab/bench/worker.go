@@ -10,7 +10,9 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/bench/load"
+	"github.com/quorumlock/quorumlock/internal/lab/delay"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -20,6 +22,8 @@ type task struct {
 	testbed.Route
 	Process int
 	Prefix  string // shared by all keys of the run
+
+	sleepUntil func(context.Context, time.Time) // nil for Go's timers, which tests in fake time need
 }
 
 // Work is the main function of a client process.
@@ -28,7 +32,10 @@ func Work(pipe *testbed.Pipe) error {
 	if err := pipe.Receive(&t); err != nil {
 		return err
 	}
-	m := newMeter(t.Workers)
+	sleeper := delay.NewSleeper()
+	defer sleeper.Close()
+	t.sleepUntil = sleeper.Until
+	m := newMeter(t.Load)
 	locker, err := t.locker(m.observer())
 	if err != nil {
 		return err
@@ -42,7 +49,7 @@ func Work(pipe *testbed.Pipe) error {
 	}
 	// On distant nodes, connecting and loading the scripts can take longer than the warm-up.
 	if lease, err := locker.TryLock(ctx, fmt.Sprintf("%sconnect/%d", t.Prefix, t.Process)); err == nil {
-		_ = lease.Unlock(ctx) // The measurement reports any trouble.
+		_ = lease.Unlock(ctx) // The measurement reports any errors.
 	}
 	if m.leases, err = t.hold(ctx, locker); err != nil {
 		return err
@@ -54,7 +61,7 @@ func Work(pipe *testbed.Pipe) error {
 	faultsOver := make(chan struct{})
 	go func() {
 		defer close(faultsOver)
-		for pipe.Receive(new(string)) == nil { // until the input ends
+		for pipe.Receive(new(string)) == nil { // until the input is closed
 			stop()
 		}
 	}()
@@ -96,17 +103,17 @@ func (t *task) run(ctx context.Context, locker *redlock.Locker, m *meter, start 
 	workers := load.New(ctx, t.spec(locker, m))
 	workers.Schedule(start, end)
 	defer workers.Stop()
-	testbed.Sleep(ctx, time.Until(begin))
+	timing.Sleep(ctx, time.Until(begin))
 	m.cpu = load.ProcessorTime()
 	for over := t.interval(); over < t.Duration && ctx.Err() == nil; over += t.interval() {
-		testbed.Sleep(ctx, time.Until(begin.Add(over)))
+		timing.Sleep(ctx, time.Until(begin.Add(over)))
 		if err := send(m.next()); err != nil {
 			return err
 		}
 	}
-	testbed.Sleep(ctx, time.Until(end))
+	timing.Sleep(ctx, time.Until(end))
 	// Send before stopping the workers, which can take longer than the run if many calls are in flight.
-	return send(m.last(workers.Waiting()))
+	return send(m.last(workers))
 }
 
 // spec is this process's part of the load. With a rate, the workers of all processes take turns.
@@ -114,15 +121,18 @@ func (t *task) spec(locker *redlock.Locker, m *meter) load.Spec {
 	first := t.Process * t.Workers
 	all := t.Processes * t.Workers
 	spec := load.Spec{
-		Workers: t.Workers,
-		NewLock: func(worker int) load.Lock { return t.Keys.newLock(locker, t.Prefix, first+worker) },
-		Hold:    t.Hold,
-		Record:  m.record,
+		Workers:    t.Workers,
+		NewLock:    func(worker int) load.Lock { return t.Keys.newLock(locker, t.Prefix, first+worker) },
+		Hold:       t.Hold,
+		Warmup:     t.warmup(),
+		Record:     m.record,
+		SleepUntil: t.sleepUntil,
 	}
 	if t.Rate > 0 {
 		spec.Due = func(worker, cycle int) time.Duration {
 			locksBefore := cycle*all + first + worker
-			return time.Duration(float64(locksBefore) / t.Rate * float64(time.Second))
+			const never = 1e9 // seconds; a tiny rate would overflow a Duration
+			return time.Duration(min(float64(locksBefore)/t.Rate, never) * float64(time.Second))
 		}
 	}
 	return spec

@@ -26,7 +26,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// This test binary is also the worker processes.
+// This test binary also serves as the worker processes.
 func TestMain(m *testing.M) {
 	inherited.Reset()
 	if len(os.Args) == 2 && os.Args[1] == "worker" {
@@ -41,7 +41,7 @@ func TestMain(m *testing.M) {
 
 const ms = time.Millisecond
 
-// small is a run of three seconds on three nodes in memory.
+// small configures a three-second run on three in-memory nodes.
 func small(t *testing.T, faults ...string) Config {
 	t.Helper()
 	cfg := Config{
@@ -54,8 +54,8 @@ func small(t *testing.T, faults ...string) Config {
 	return cfg
 }
 
-// A run on nodes that fail and are replaced keeps every promise, leaves files that say so, and
-// nothing else.
+// A run on nodes that fail and are replaced upholds every guarantee, and leaves behind only its report
+// files.
 func TestRun(t *testing.T) {
 	if testing.Short() {
 		t.Skip("plays for seconds of real time")
@@ -98,7 +98,7 @@ func TestRun(t *testing.T) {
 	if len(r.History.Faults) != 6 || samples < 5 {
 		t.Errorf("got %d faults and %d samples: %+v", len(r.History.Faults), samples, r.Verdict)
 	}
-	for _, text := range []string{"kill empty: node ", "end of kill empty: node ", "pause: process ", "drop-replies: node ", "kill operator", "operator: stop the nodes that were removed", "end of nodes 2-4"} {
+	for _, text := range []string{"kill and erase: node ", "end of kill and erase: node ", "pause: process ", "drop-replies: node ", "kill operator", "operator: stop the nodes that were removed", "end of nodes 2-4"} {
 		if !slices.ContainsFunc(texts, func(s string) bool { return strings.HasPrefix(s, text) }) {
 			t.Errorf("got no event %q in %q", text, texts)
 		}
@@ -117,8 +117,9 @@ func TestRun(t *testing.T) {
 	}
 }
 
-// No fault hits a client that is dead, and its keys have to expire before nodes are searched. Equal
-// faults of two nodes are both recorded. A node that could not be killed is neither dead nor back.
+// Faults skip a dead client, and its keys must expire before the nodes are scanned. Identical faults on
+// two nodes are both recorded. A node that could not be killed is reported as neither dead nor
+// restarted.
 func TestInjectionsAreRecorded(t *testing.T) {
 	var said []string
 	r := &run{start: time.Now(), nodes: &testbed.Bed{}, history: &history.History{}, workers: []*testbed.Worker{{Name: "process 1"}},
@@ -159,8 +160,8 @@ func TestKilledProcessIsReplaced(t *testing.T) {
 	}
 }
 
-// Members of Spread hand keys over, and take those of one that is killed. The run records who was a
-// member when, and judges them.
+// Spread members hand off keys, and take over those of a killed member. The run records and checks each
+// membership.
 func TestSpread(t *testing.T) {
 	cfg := small(t, "kill:holder@1s")
 	cfg.Preset.Processes = [][]string{{"spread", "short", "free"}, {"spread", "short"}, {"spread", "short"}}
@@ -184,7 +185,7 @@ func TestSpread(t *testing.T) {
 	}
 }
 
-// A holder that is killed is a reader if there is one, and otherwise a writer.
+// A fault that kills a holder picks a reader if there is one, and otherwise a writer.
 func TestReadersAreKilledFirst(t *testing.T) {
 	writer := history.Attempt{Client: 1, Process: 1, Keys: []string{"long-1"}}
 	reader := history.Attempt{Client: 2, Process: 2, Keys: []string{"long-2"}, Shared: true}
@@ -202,8 +203,8 @@ func TestReadersAreKilledFirst(t *testing.T) {
 	}
 }
 
-// The storage tells of a counter that has changed between two reads that it accepted. It refuses
-// the second read after a later writer.
+// The storage reports a counter that changed between two reads that it accepted. It rejects the second
+// read after a later writer.
 func TestReaderSeesChange(t *testing.T) {
 	storage := miniredis.RunT(t)
 	c := &client{worker: &worker{storage: redis.NewClient(&redis.Options{Addr: storage.Addr()})}}
@@ -218,7 +219,7 @@ func TestReaderSeesChange(t *testing.T) {
 	}
 }
 
-// The other revisions take turns at every second process, and each needs one.
+// The other revisions are assigned to every second process in rotation, and each needs at least one.
 func TestSeveralRevisions(t *testing.T) {
 	r := &run{Config: Config{Others: []Revision{{}, {Follows: true}}}}
 	for i, want := range []version{thisVersion, firstVersion, thisVersion, secondVersion, thisVersion, firstVersion} {
@@ -233,7 +234,7 @@ func TestSeveralRevisions(t *testing.T) {
 	}
 }
 
-// A caller who has waited for more than a TTL when the run ends is in the history.
+// A call that has been waiting for more than a TTL when the run ends is recorded in the history.
 func TestForgottenCaller(t *testing.T) {
 	nodes := redlocktest.Start(t, 1)
 	var sent bytes.Buffer
@@ -248,8 +249,8 @@ func TestForgottenCaller(t *testing.T) {
 	}
 }
 
-// An interrupted run heals, stops its processes, and is judged, but is no pass. The keys of a
-// process that has died by itself are no proof against the lock.
+// An interrupted run undoes its faults, stops its processes and gets a verdict, but does not pass. Keys
+// left by a process that died on its own do not count against the lock.
 func TestInterruptedRun(t *testing.T) {
 	ctx, interrupt := context.WithCancel(t.Context())
 	defer interrupt()
@@ -272,7 +273,7 @@ func TestInterruptedRun(t *testing.T) {
 	}
 }
 
-// Every preset can be planned, also for a short run, whatever the seed.
+// Every preset can be planned for any seed, even for a short run.
 func TestPresets(t *testing.T) {
 	nodes, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Embedded, Nodes: 11, Proxied: true})
 	if err != nil {
@@ -281,7 +282,7 @@ func TestPresets(t *testing.T) {
 	defer nodes.Close()
 	for _, p := range Presets {
 		if p.Layout != testbed.Independent {
-			continue // these take real servers, and have no random faults
+			continue // these need real servers, and have no random faults
 		}
 		for seed := range uint64(100) {
 			length := p.Duration
@@ -298,7 +299,7 @@ func TestPresets(t *testing.T) {
 	}
 }
 
-// What is no revision of this repository is not taken for an option of git.
+// An invalid revision is rejected rather than passed to git as an option.
 func TestBuildRefuses(t *testing.T) {
 	if _, err := Build(t.Context(), "--all"); err == nil || !strings.Contains(err.Error(), "revision --all: not found in this repository") {
 		t.Errorf("got %v", err)

@@ -9,25 +9,25 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
-	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
-// client is one goroutine that locks.
+// client is a goroutine that acquires locks.
 type client struct {
 	*worker
 	number int
 	random *rand.Rand
 }
 
-// shared are the keys that clients hold for a short time.
+// shared holds the keys that clients contend for and hold briefly.
 var shared = workload.Keys{
 	Single:    []string{"short-1", "short-2"},
 	Sets:      []string{"set-1", "set-2", "set-3"},
 	Semaphore: "slots",
 }
 
-// version is which actions the workers of a revision know.
+// version says which actions a revision's workers support.
 type version int
 
 const (
@@ -37,20 +37,20 @@ const (
 	thisVersion
 )
 
-// action is what a client can do, again and again until ctx ends.
+// action is something that a client does repeatedly until ctx is done.
 type action struct {
 	since  version
-	fenced bool // mode Plain does not have it
+	fenced bool // Plain mode does not support it
 	do     func(c *client, ctx context.Context)
 }
 
-// actions are all actions, by the names that presets and tasks have.
+// actions maps the names used in presets and tasks to their actions.
 var actions = map[string]action{
-	// Shared keys that are held for some milliseconds.
+	// Shared keys that are held for a few milliseconds.
 	"short": {do: func(c *client, ctx context.Context) {
 		c.share(ctx, c.draw(workload.Lock), c.lockTimeout(), c.upTo(30*time.Millisecond))
 	}},
-	// Shared keys that are held for up to five TTLs, so that leases are extended while nodes fail.
+	// Shared keys that are held for up to five TTLs, so that leases are renewed while nodes fail.
 	"long": {do: func(c *client, ctx context.Context) {
 		hold := c.TTL/8 + c.upTo(c.TTL)
 		if c.random.IntN(2) == 0 {
@@ -58,7 +58,7 @@ var actions = map[string]action{
 		}
 		c.share(ctx, c.long(workload.Lock), c.lockTimeout(), hold)
 	}},
-	// Two of three keys at a time.
+	// Locks two of three keys at a time.
 	"set": {fenced: true, do: func(c *client, ctx context.Context) {
 		c.share(ctx, c.draw(workload.LockAll), c.lockTimeout(), c.upTo(200*time.Millisecond))
 	}},
@@ -66,42 +66,41 @@ var actions = map[string]action{
 	"slot": {fenced: true, do: func(c *client, ctx context.Context) {
 		c.share(ctx, c.draw(workload.Acquire), c.lockTimeout(), c.upTo(400*time.Millisecond))
 	}},
-	// A reader of the keys of short.
+	// A reader of the keys that "short" uses.
 	"read": {since: thirdVersion, fenced: true, do: func(c *client, ctx context.Context) {
 		c.share(ctx, c.draw(workload.DrawReader(c.random)), c.lockTimeout(), c.upTo(30*time.Millisecond))
 	}},
-	// A reader of the keys of long, for up to two TTLs.
+	// A reader of the keys that "long" uses, for up to two TTLs.
 	"read-long": {since: thirdVersion, fenced: true, do: func(c *client, ctx context.Context) {
 		c.share(ctx, c.long(workload.RLock), c.lockTimeout(), c.upTo(2*c.TTL))
 	}},
-	// All strategies, drawn at random.
+	// Uses a randomly chosen strategy.
 	"any": {since: thirdVersion, do: func(c *client, ctx context.Context) {
 		strategy := workload.Draw(c.random, c.Plain)
 		c.share(ctx, c.draw(strategy), c.lockTimeout(), c.upTo(30*time.Millisecond))
 	}},
-	// Shared keys whose lease comes from a ticket.
+	// Locks shared keys by resuming a ticket.
 	"ticket": {since: secondVersion, fenced: true, do: func(c *client, ctx context.Context) {
 		c.share(ctx, c.long(workload.ByTicket), c.lockTimeout(), c.upTo(c.TTL/4))
 	}},
-	// An election of one client among all processes, who leads for up to five TTLs, and resigns.
+	// An election among all processes. The winner leads for up to five TTLs and then resigns.
 	"lead": {fenced: true, do: func(c *client, ctx context.Context) {
 		_ = c.caller(ctx).Lock(ctx, workload.Call{Strategy: workload.Elect, Keys: []string{"leader"}, Use: c.keep(ctx)})
 		c.pause(ctx, 5*time.Millisecond)
 	}},
-	// A key of its own, in one round: it shows whether a lock can be had, and how fast.
+	// A single attempt on an uncontended key, which measures availability and latency.
 	"free": {do: func(c *client, ctx context.Context) {
 		key := fmt.Sprintf("free-%d-%d", c.number, c.random.IntN(100))
 		_ = c.caller(ctx).Lock(ctx, own(workload.TryLock, key))
 		c.pause(ctx, 15*time.Millisecond)
 	}},
-	// A key of its own that it holds for up to five TTLs: an outage makes it lose the lease.
+	// An uncontended key that is held for up to five TTLs, so that an outage causes a lost lease.
 	"keep": {do: func(c *client, ctx context.Context) {
 		call := own(workload.Lock, fmt.Sprintf("kept-%d", c.number))
 		call.Use = c.keep(ctx)
 		_ = c.caller(ctx).Lock(ctx, call)
 	}},
-	// Many callers at once, as when a service gets its requests back after a stall. Each wants a key
-	// of its own.
+	// Many concurrent calls, each for its own key, as when a service catches up after a stall.
 	"burst": {since: secondVersion, do: func(c *client, ctx context.Context) {
 		var callers sync.WaitGroup
 		for i := range 500 {
@@ -112,13 +111,13 @@ var actions = map[string]action{
 		callers.Wait()
 		c.pause(ctx, 2*c.TTL)
 	}},
-	// A member of those who share keys by Spread, and one that leaves now and then.
+	// A participant in Spread, and one that leaves periodically.
 	"spread": {since: thirdVersion, fenced: true, do: func(c *client, ctx context.Context) { c.spread(ctx, ctx) }},
 	"visit":  {since: thirdVersion, fenced: true, do: (*client).visit},
-	// A member with a limit whose functions may hang, and one whose process crashes after each start.
+	// A participant with a key limit whose callbacks may hang, and one that crashes after each start.
 	"limited": {since: thisVersion, fenced: true, do: (*client).limited},
 	"crash":   {since: thisVersion, fenced: true, do: (*client).crash},
-	// The turns of the demo, slow enough to follow on a terminal.
+	// The demo's workload, which is slow enough to follow on a terminal.
 	"turn": {do: func(c *client, ctx context.Context) {
 		call := workload.Call{Strategy: workload.Lock, Keys: []string{"orders/42"}}
 		c.share(ctx, call, time.Second, 150*time.Millisecond)
@@ -126,8 +125,8 @@ var actions = map[string]action{
 	}},
 }
 
-// caller returns what makes the client's calls, and sends their records to the run. That is over
-// when ctx ends.
+// caller returns a workload client that sends its records to the run. ctx is canceled when the run is
+// over.
 func (c *client) caller(ctx context.Context) *workload.Client {
 	send := func(a history.Attempt) { _ = c.pipe.Send(message{Attempt: &a}) }
 	return &workload.Client{
@@ -135,7 +134,8 @@ func (c *client) caller(ctx context.Context) *workload.Client {
 		Random: c.random, Now: c.now, ProbeInterval: 10 * time.Millisecond, Announce: send,
 		RecordRelease: func(r history.Release) { _ = c.pipe.Send(message{Release: &r}) },
 		Record: func(a history.Attempt) {
-			// At the end of the run, only a caller who has waited for long shows something.
+			// A call that the end of the run canceled is informative only if it had waited for a long
+			// time.
 			if a.Error == "" || ctx.Err() == nil || a.Returned-a.Called > c.TTL {
 				send(a)
 			}
@@ -143,12 +143,12 @@ func (c *client) caller(ctx context.Context) *workload.Client {
 	}
 }
 
-// draw returns a call for some of the keys that are held for a short time.
+// draw returns a call for a random choice of the shared keys.
 func (c *client) draw(strategy *workload.Strategy) workload.Call {
 	return workload.Call{Strategy: strategy, Keys: shared.Draw(c.random, strategy)}
 }
 
-// long returns a call for one of the keys that are held for long.
+// long returns a call for one of the keys that are held for a long time.
 func (c *client) long(strategy *workload.Strategy) workload.Call {
 	return workload.Call{Strategy: strategy, Keys: []string{c.oneOf("long-1", "long-2")}}
 }
@@ -159,12 +159,12 @@ func own(strategy *workload.Strategy, key string) workload.Call {
 	return workload.Call{Strategy: strategy, Keys: []string{key}, Own: true, Release: (*workload.Holding).UnlockAndWait}
 }
 
-// keep returns what keeps a lease for five TTLs, or until ctx ends.
+// keep returns a function that holds a lease for five TTLs, or until ctx is done.
 func (c *client) keep(ctx context.Context) func(*workload.Holding) {
 	return func(h *workload.Holding) { h.Keep(ctx, 5*c.TTL) }
 }
 
-// lockTimeout is for how long a client waits for what it shares. Some give up early.
+// lockTimeout returns how long to wait for a shared key. Some calls give up early.
 func (c *client) lockTimeout() time.Duration {
 	if c.random.IntN(12) == 0 {
 		return c.upTo(c.TTL / 8)
@@ -172,7 +172,7 @@ func (c *client) lockTimeout() time.Duration {
 	return 2 * c.TTL
 }
 
-// share locks what other clients want too, and works with the storage while it holds the lock.
+// share locks a contended key, and uses the storage while it holds the lock.
 func (c *client) share(ctx context.Context, call workload.Call, timeout, hold time.Duration) {
 	waiting, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -193,5 +193,5 @@ func (c *client) oneOf(keys ...string) string { return keys[c.random.IntN(len(ke
 
 func (c *client) upTo(d time.Duration) time.Duration { return time.Duration(c.random.Int64N(int64(d))) }
 
-// pause waits for d to 2d, or until ctx ends.
-func (c *client) pause(ctx context.Context, d time.Duration) { testbed.Sleep(ctx, d+c.upTo(d)) }
+// pause sleeps for between d and 2d, or until ctx is done.
+func (c *client) pause(ctx context.Context, d time.Duration) { timing.Sleep(ctx, d+c.upTo(d)) }

@@ -10,16 +10,15 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/tap"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
 // This file runs a user's command under faults, in place of the built-in clients.
@@ -27,25 +26,43 @@ import (
 const (
 	// firstFault is how long after the command's first lock a preset begins.
 	firstFault = 500 * time.Millisecond
+	// longOutage is the length of the first fault of a preset that tests waits. A call returns
+	// ErrNoQuorum only when it gives up, and the manual suggests a MaxWait of 10 s or 20 s.
+	longOutage = 22 * time.Second
+	// shortestOutage is how much of it a command must run through to pass: a MaxWait of 10 s, and some
+	// time for the next call to begin.
+	shortestOutage = 12 * time.Second
 	// horizon is how far ahead faults are planned if the run has no duration. The plan then repeats.
 	horizon = 30 * time.Minute
-	// startupTime is how much longer than the run's duration a command may take to lock at all.
+	// startupTime is how long past the run's duration a command may take to acquire its first lock.
 	startupTime = 30 * time.Second
 	// finishTime is how long a command may take to exit by itself after the run's duration.
 	finishTime = 10 * time.Second
 	// killDelay is the time between SIGTERM and SIGKILL.
 	killDelay = 5 * time.Second
-	// keptLines is how many of the last lines of output the page shows.
+	// keptLines is the number of trailing output lines that the page shows.
 	keptLines = 1000
+	// keptLastLines is how many of them it repeats below the verdict.
+	keptLastLines = 12
+	// hintDelay is how long a command may take no lock before the run suggests why.
+	hintDelay = 5 * time.Second
 )
 
-// commandRun is a run of Config.Args.
+// commandRun is a run of the user's command, Config.Args.
 type commandRun struct {
 	*run
 	supervisor *helper
-	result     Tested         // Output and Lines are guarded by mu
-	finding    sync.Mutex     // held while Find runs
-	processes  map[string]int // process IDs by client; guarded by finding
+	tap        *tap.Tap
+	result     Tested    // Output, Lines and lastLines are guarded by mu
+	strikes    []*strike // guarded by mu
+
+	ownConnections         int // how many the tap had accepted before the command started
+	faultsStopped, exited  time.Time
+	unhandled, hasChildren bool // see evidence
+
+	finding     sync.Mutex // guards the fields below, and is held while a fault catches a holder
+	processes   map[*tap.Client]*os.Process
+	unreachable bool // a holder was not one of the command's processes
 }
 
 func (r *run) runCommand(ctx context.Context) (_ *Report, err error) {
@@ -96,7 +113,7 @@ func (c *commandRun) configure(length time.Duration) error {
 		return fmt.Errorf("preset %s does not apply to a command, because it needs the built-in clients; try kill-minority or paused-holder", c.Preset.Name)
 	}
 	if i := slices.IndexFunc(c.Faults, needsBuiltInClients); i >= 0 {
-		return fmt.Errorf("fault %s does not apply to a command; use pause:holder, kill:holder or a fault that targets nodes", c.Faults[i])
+		return fmt.Errorf("fault %s does not apply to a command; use pause:holder, cut:holder, kill:holder or a fault that targets nodes", c.Faults[i])
 	}
 	if err := c.refuseLayout(); err != nil {
 		return err
@@ -106,21 +123,37 @@ func (c *commandRun) configure(length time.Duration) error {
 	preset := c.Preset.withTTL(c.MaxTTL + presetTTL - 1) // rounded up
 	preset.Sometimes = nil
 	all := preset.plan(length+time.Minute*time.Duration(preset.stretch), c.Seed)
+	if preset.TestsWaits {
+		all = prolongFirst(all, longOutage)
+	}
 	if slices.ContainsFunc(all, needsBuiltInClients) {
 		c.say("skipping the faults in this preset that target the built-in clients")
 	}
 	all = slices.DeleteFunc(all, func(f testbed.Fault) bool { return needsBuiltInClients(f) || f.OpenEnded() })
+	all, err := c.fitNodes(all)
+	if err != nil {
+		return err
+	}
 	earliest := forever
 	for _, f := range all {
 		earliest = min(earliest, f.Start)
 	}
 	var planned []testbed.Fault
 	for _, f := range all {
+		f.Adaptive = f.HitsClient()
 		if f.Start += firstFault - earliest; f.Start < length {
 			planned = append(planned, f)
 		}
 	}
-	c.Faults, c.Nodes.Tap = append(planned, c.Faults...), new(testbed.Tap)
+	c.Faults = append(planned, c.Faults...)
+	c.result.holderFaults = slices.ContainsFunc(c.Faults, testbed.Fault.HitsClient)
+	if len(c.Keys) > 0 && !c.result.holderFaults {
+		return errors.New("--key applies only to faults that target a holder; try paused-holder or isolated-holder")
+	}
+	c.tap = tap.New(tap.Config{MaxTTL: c.MaxTTL, Keys: c.Keys, ProcessOf: func(conn tap.Connection) int {
+		return connectedBy(conn, descendants(os.Getpid()))
+	}})
+	c.Nodes.Tap = c.tap
 	return nil
 }
 
@@ -130,7 +163,7 @@ func needsBuiltInClients(f testbed.Fault) bool {
 
 // play runs the command and the faults. When it returns, all of the command's processes are gone.
 func (c *commandRun) play(ctx context.Context, plan []testbed.Injection) error {
-	counters := c.nodes.FenceCounters(ctx)
+	c.ownConnections = c.tap.Activity().Connections
 	wait, err := c.startCommand()
 	if err != nil {
 		return err
@@ -139,29 +172,30 @@ func (c *commandRun) play(ctx context.Context, plan []testbed.Injection) error {
 	alive, exited := context.WithCancel(context.Background())
 	defer exited()
 	var end exit
+	_ = c.supervisor.Receive(&c.result.pid) // if this fails, so does the next call
 	go func() {
 		defer exited()
-		if c.supervisor.Receive(&c.result.pid) != nil || c.supervisor.Receive(&end) != nil {
+		if c.supervisor.Receive(&end) != nil {
 			end.Error = "its supervisor died"
 		}
+		c.exited = time.Now()
 	}()
 	running, stop := context.WithCancel(ctx)
 	defer stop()
 	context.AfterFunc(alive, stop)
-	if c.awaitFirstLock(running, counters) {
-		c.result.FirstLock = c.now()
+	if c.awaitFirstLock(running) {
 		c.say("the command took its first lock; starting faults")
 		c.injectFaults(running, plan)
 		if running.Err() == nil {
 			c.say("--duration has elapsed; giving the command %v to exit", finishTime)
-			_ = testbed.Sleep(running, finishTime)
+			timing.Sleep(running, finishTime)
 		}
 	}
 	if alive.Err() == nil {
 		c.result.Terminated = true
 		c.say("sending SIGTERM to the command")
-		_ = c.supervisor.Send(syscall.SIGTERM) // it may have just exited
-		_ = testbed.Sleep(alive, killDelay)
+		c.hasChildren = len(descendants(c.result.pid)) > 0
+		c.unhandled = c.terminate(alive, c.result.pid)
 	}
 	_ = c.supervisor.input.Close() // kills whatever is left
 	<-alive.Done()
@@ -197,31 +231,11 @@ func (c *commandRun) startCommand() (wait func(), err error) {
 	relays.Go(func() { c.relay(stderr, "stderr", log) })
 	return func() {
 		_ = c.supervisor.cmd.Wait()
-		deadline := time.Now().Add(killDelay) // in case a process that could not be killed has the pipes
+		deadline := time.Now().Add(killDelay) // a process that could not be killed may still hold the pipes open
 		_ = errors.Join(stdout.SetReadDeadline(deadline), stderr.SetReadDeadline(deadline))
 		relays.Wait()
 		closeAll()
 	}, nil
-}
-
-// connectionVariable matches the variables that describe the user's real nodes.
-var connectionVariable = regexp.MustCompile(`^REDLOCK_(ADDRS|USER|PASSWORD\w*|TLS\w*|SENTINEL_\w+|MAX_TTL|DEPLOYMENT|REPLICAS)=`)
-
-func (c *commandRun) environment() []string {
-	env := slices.DeleteFunc(os.Environ(), connectionVariable.MatchString)
-	env = append(env, "REDLOCK_ADDRS="+strings.Join(c.addrs, ","))
-	// A client rejects a TTL above its own MaxTTL, but follows nodes that have a shorter one. Leaving
-	// the short default out therefore lets a service with TTL: 10s run unchanged.
-	if c.MaxTTL != presetTTL {
-		env = append(env, access.MaxTTLVariable+"="+c.MaxTTL.String())
-	}
-	if c.Deployment != "" {
-		env = append(env, access.DeploymentVariable+"="+c.Deployment)
-	}
-	if replicas := c.Nodes.Replicas(); replicas > 0 {
-		env = append(env, fmt.Sprint(access.ReplicasVariable, "=", replicas))
-	}
-	return env
 }
 
 // relay records and announces each line of one of the command's outputs.
@@ -235,6 +249,9 @@ func (c *commandRun) relay(output io.Reader, stream string, log io.Writer) {
 			fmt.Fprintf(log, "%8.3fs %s\n", line.At.Seconds(), strings.TrimSuffix(line.Text, "\n"))
 			c.result.Lines++
 			c.result.Output = append(c.result.Output[max(0, len(c.result.Output)+1-keptLines):], line)
+			if last := &c.result.lastLines; !isLibraryLog(line.Text) {
+				*last = append((*last)[max(0, len(*last)+1-keptLastLines):], line)
+			}
 			c.Notify(Event{At: line.At, Output: &line})
 			c.mu.Unlock()
 		}
@@ -244,29 +261,35 @@ func (c *commandRun) relay(output io.Reader, stream string, log io.Writer) {
 	}
 }
 
-// awaitFirstLock reports whether the command took a lock before ctx was done. counters is the number
-// of fencing token counters before the command started.
-func (c *commandRun) awaitFirstLock(ctx context.Context, counters int64) bool {
+// awaitFirstLock reports whether the command took a lock before ctx was done.
+func (c *commandRun) awaitFirstLock(ctx context.Context) bool {
 	if c.Duration > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.Duration+startupTime)
 		defer cancel()
 	}
-	defer time.AfterFunc(10*time.Second, func() { c.say("still waiting for the command's first lock") }).Stop()
-	for {
-		done := testbed.Sleep(ctx, 20*time.Millisecond) != nil
-		look := context.WithoutCancel(ctx) // the command may have locked just before it exited
-		if len(c.Nodes.Tap.Busy()) > 0 && (c.nodes.FenceCounters(look) > counters || len(c.nodes.Locks(look)) > 0) {
+	defer time.AfterFunc(hintDelay, func() {
+		if c.connected() {
+			c.say("the command has connected, but has not taken a lock yet. %s", c.connectionAdvice(true))
+		} else {
+			c.say("the command has not connected to the nodes yet. %s", c.connectionAdvice(false))
+		}
+	}).Stop()
+	for timing.Sleep(ctx, 20*time.Millisecond) {
+		if !c.tap.Activity().FirstLock.IsZero() {
 			return true
 		}
-		if done {
-			return false
-		}
 	}
+	return false
 }
+
+// connected reports whether the command has opened a connection to a node. Until the first fault, the
+// run and the servers keep using the connections that they already have.
+func (c *commandRun) connected() bool { return c.tap.Activity().Connections > c.ownConnections }
 
 // injectFaults repeats the plan until the run's duration is over or ctx is done, and undoes all faults.
 func (c *commandRun) injectFaults(ctx context.Context, plan []testbed.Injection) {
+	c.faultsStopped = time.Now().Add(cmp.Or(c.Duration, forever))
 	if c.Duration > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.Duration)
@@ -275,6 +298,6 @@ func (c *commandRun) injectFaults(ctx context.Context, plan []testbed.Injection)
 	for ctx.Err() == nil {
 		next := time.Now().Add(cmp.Or(c.Duration, horizon))
 		_ = c.nodes.Inject(ctx, plan, c, c.inject) // c.inject records its errors
-		_ = testbed.Sleep(ctx, time.Until(next)+time.Second)
+		timing.Sleep(ctx, time.Until(next)+time.Second)
 	}
 }

@@ -1,153 +1,165 @@
 package chaos
 
 import (
-	"cmp"
-	"fmt"
 	"slices"
-	"strings"
 	"syscall"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
+	"github.com/quorumlock/quorumlock/internal/lab/tap"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// Tested is what happened to a user's command.
+// This file collects the results of a run with a command.
+
+// Tested describes the outcome of a user's command.
 type Tested struct {
 	Conclusion string         `json:"conclusion"`
 	ExitCode   int            `json:"exit_code"`  // -1 if a signal killed it
 	Terminated bool           `json:"terminated"` // the run sent it SIGTERM
 	FirstLock  time.Duration  `json:"first_lock"` // 0 if it never locked
-	Faults     int            `json:"faults"`     // that occurred while it was locking
+	Faults     int            `json:"faults"`     // that count as a test of the command
+	Keys       []KeyKind      `json:"keys,omitempty"`
+	Hits       []Hit          `json:"holder_faults,omitempty"`
 	Locking    []history.Span `json:"-"`
 	Output     []Line         `json:"-"` // the last lines
 	Lines      int            `json:"lines"`
 
-	pid    int
-	status syscall.WaitStatus
+	pid          int
+	status       syscall.WaitStatus
+	lastLines    []Line // those that the library did not log
+	holderFaults bool   // the run includes some
 }
 
-// Line is a line of the command's output, including its newline. A long line comes in pieces.
+// Line is a line of the command's output, including its newline. Long lines are split.
 type Line struct {
 	At     time.Duration `json:"at"`
 	Stream string        `json:"stream"` // stdout or stderr
 	Text   string        `json:"text"`
 }
 
+// KeyKind is what happened to the keys that differ only in their IDs.
+type KeyKind struct {
+	Pattern   string        `json:"pattern"`
+	Selected  bool          `json:"selected"` // false if --key excludes it
+	Locks     int           `json:"locks"`
+	Typical   time.Duration `json:"typical_hold"` // 0 if no lock was released
+	Faults    int           `json:"faults"`       // number of faults that hit a holder
+	Takeovers int           `json:"takeovers"`    // those of them that count
+	// NeverReleased is set for another library's keys that only ever expired. Holder faults skip them.
+	NeverReleased bool `json:"never_released,omitempty"`
+
+	required bool // a run with holder faults cannot pass without testing it
+}
+
+// Hit is a fault that hit one of the command's holders.
+type Hit struct {
+	Fault   testbed.FaultKind `json:"fault"`
+	At      time.Duration     `json:"at"`
+	Key     string            `json:"key"`
+	Kind    string            `json:"kind"`
+	Client  int               `json:"client"`
+	Process int               `json:"process,omitempty"`
+	Effect  Effect            `json:"effect"`
+
+	ttl       time.Duration
+	outlasted bool          // see strike
+	takenOver time.Duration // when another client acquired the key, or 0
+}
+
 func (c *commandRun) report(interrupted bool) (*Report, error) {
-	t, h := &c.result, c.history
+	t, h, activity := &c.result, c.history, c.tap.Activity()
 	h.Faults, t.ExitCode = c.sortedFaults(), t.status.ExitStatus()
-	for _, p := range c.Nodes.Tap.Busy() {
+	if !activity.FirstLock.IsZero() {
+		t.FirstLock = activity.FirstLock.Sub(c.start)
+	}
+	for _, p := range c.tap.Locking() {
 		t.Locking = append(t.Locking, history.Span{From: p.From.Sub(c.start), Until: p.Until.Sub(c.start)})
 	}
-	t.Faults = faultsWhileLocking(h.Faults, t.Locking)
+	if c.Nodes.Layout != testbed.Independent { // the tap cannot tell these nodes apart
+		activity.Nodes = []int{0, 1, 2}
+	}
+	kinds := c.tap.Kinds()
+	t.Hits = c.hits(kinds)
+	t.Keys = c.keyKinds(kinds, t.Hits)
+	t.Faults = faultsWhileLocking(h.Faults, t.Locking, activity.Nodes)
+	for _, k := range t.Keys {
+		t.Faults += k.Takeovers
+	}
+	connected := c.connected()
+	e := evidence{
+		Tested: t, injected: len(h.Faults), troubles: h.Troubles, interrupted: interrupted,
+		unhandled: c.unhandled, hasChildren: c.hasChildren, connected: connected, advice: c.connectionAdvice(connected),
+		unreachable: c.unreachable && len(c.processes) == 0, patterns: c.Keys, exited: c.exited.Sub(c.start),
+		testsWaits: c.Preset.TestsWaits, outage: c.measured.longestOutage(c.exited.Sub(c.start)), layout: c.Nodes.Layout,
+	}
 	rep := c.newReport(c.now())
 	rep.Tested, rep.Verdict.Why = t, h.Troubles
 	rep.Verdict.Results = []history.Result{}
-	rep.Verdict.Outcome, t.Conclusion = t.conclude(h, c.missedHolders, interrupted)
-	return rep, c.write(rep, []report.Block{rep.commandTimeline()})
+	rep.Verdict.Outcome, t.Conclusion = e.conclude()
+	return rep, c.write(rep, []report.Block{rep.commandTimeline(c.tap.Holds())})
 }
 
-// faultsWhileLocking counts the faults that hit a holder, or that affected the nodes while the command
-// was sending lock requests.
-func faultsWhileLocking(faults []history.Fault, locking []history.Span) (n int) {
+func (c *commandRun) hits(kinds []tap.Kind) (hits []Hit) {
+	typical := map[string]time.Duration{}
+	for _, k := range kinds {
+		if k.Selected {
+			typical[k.Pattern] = k.Typical
+		}
+	}
+	for _, s := range c.strikes {
+		h := c.tap.Follow(s.hold)
+		hit := Hit{Fault: s.fault.Kind, At: s.began.Sub(c.start), Key: h.Key, Kind: h.Kind, Client: h.Number,
+			Effect: s.effect(h, c.faultsStopped, c.exited), ttl: h.TTL, outlasted: s.outlasted}
+		if hit.Fault == testbed.Cut && hit.Effect == TakenOver && !outlastsLease(h, c.tap.Successors(h), typical[h.Kind]) {
+			hit.Effect = ShortWork
+		}
+		if s.process != nil {
+			hit.Process = s.process.Pid
+		}
+		if !h.TakenOver.IsZero() {
+			hit.takenOver = h.TakenOver.Sub(c.start)
+		}
+		hits = append(hits, hit)
+	}
+	return hits
+}
+
+func (c *commandRun) keyKinds(locked []tap.Kind, hits []Hit) (kinds []KeyKind) {
+	for _, k := range locked {
+		kind := KeyKind{Pattern: k.Pattern, Selected: k.Selected, Locks: k.Locks, Typical: k.Typical, NeverReleased: k.NeverReleased}
+		kind.required = !k.NeverReleased && (k.Repeated || k.Longest > c.MaxTTL)
+		for _, h := range hits {
+			if k.Selected && h.Kind == k.Pattern {
+				kind.Faults++
+				if h.Effect == TakenOver {
+					kind.Takeovers++
+				}
+			}
+		}
+		kinds = append(kinds, kind)
+	}
+	return kinds
+}
+
+// isTooShort reports whether a kind went untested because its work is too short for a cut.
+func (t *Tested) isTooShort(k KeyKind) bool {
+	isShort := func(h Hit) bool { return h.Kind == k.Pattern && h.Effect == ShortWork }
+	return k.Selected && k.Takeovers == 0 && slices.ContainsFunc(t.Hits, isShort)
+}
+
+// faultsWhileLocking counts the faults that affected one of the used nodes, which are numbered from 0,
+// while the command was requesting or holding locks.
+func faultsWhileLocking(faults []history.Fault, locking []history.Span, used []int) (n int) {
 	for _, f := range faults {
+		// A client may stop sending requests as soon as the first node dies, before the fault is Active.
 		// Recovered includes a grace period for the checks, during which the nodes are already healthy.
-		overlaps := func(s history.Span) bool { return s.From < f.Recovered-grace && s.Until >= f.Active }
-		if f.Process != 0 || slices.ContainsFunc(locking, overlaps) {
+		overlaps := func(s history.Span) bool { return s.From < f.Recovered-grace && s.Until >= f.Begin }
+		isUsed := func(node int) bool { return slices.Contains(used, node-1) }
+		if slices.ContainsFunc(f.Nodes, isUsed) && slices.ContainsFunc(locking, overlaps) {
 			n++
 		}
 	}
 	return n
-}
-
-// conclude decides the verdict. missed is the number of holder faults that found no holder.
-func (t *Tested) conclude(h *history.History, missed int, interrupted bool) (history.Outcome, string) {
-	ending := fmt.Sprint("exit status ", t.ExitCode)
-	if t.status.Signaled() {
-		ending = fmt.Sprint("signal: ", t.status.Signal())
-	}
-	if t.Terminated {
-		ending += " on SIGTERM"
-	}
-	killedByFault := slices.ContainsFunc(h.Faults, func(f history.Fault) bool { return f.Name == "kill" && f.Process == t.pid })
-	killedByRun := t.Terminated && (t.status.Signaled() || t.ExitCode == 128+int(syscall.SIGTERM))
-	switch {
-	case interrupted:
-		return history.Unknown, "The run was interrupted."
-	case killedByFault:
-		return history.Unknown, "kill:holder killed the command itself, so it reported no result. Start your service from a script that outlives it and checks the result."
-	case t.ExitCode != 0 && !t.Terminated && t.FirstLock == 0:
-		return history.Fail, fmt.Sprintf("The command failed (%s) before it took a lock, so no fault was injected.", ending)
-	case t.FirstLock == 0:
-		return history.Unknown, "Nothing was tested: the command never took a lock. It must connect to $REDLOCK_ADDRS, as redlock.DialEnv and redlock run do."
-	case t.ExitCode != 0 && !killedByRun:
-		return history.Fail, fmt.Sprintf("The command failed (%s) after %s.", ending, plural(len(h.Faults), "fault"))
-	case killedByRun:
-		return history.Unknown, "The command was still running after --duration and reported no result. Make it finish sooner, or exit with status 0 on SIGTERM."
-	case len(h.Troubles) > 0:
-		return history.Unknown, "The command succeeded, but a fault could not be injected or undone."
-	case t.Faults == 0 && missed > 0:
-		return history.Unknown, "Nothing was tested: none of the command's own processes held a lock when a holder fault was due."
-	case t.Faults == 0:
-		return history.Unknown, "Nothing was tested: no fault occurred while the command was locking. Make it lock for longer."
-	}
-	return history.Pass, fmt.Sprintf("The command succeeded, with %s while it was locking.", plural(t.Faults, "fault"))
-}
-
-func plural(n int, noun string) string {
-	if n != 1 {
-		noun += "s"
-	}
-	return fmt.Sprint(n, " ", noun)
-}
-
-func (r *Report) commandTimeline() report.Block {
-	locking, holders, output := report.Row{Name: "locking"}, report.Row{Name: "holder"}, report.Row{Name: "output"}
-	add := func(row *report.Row, from, until time.Duration, color report.Color, name, title string) {
-		row.Spans = append(row.Spans, report.Span{From: from.Seconds(), To: until.Seconds(), Kind: report.Kind{Color: color, Name: name}, Title: title})
-	}
-	for _, s := range r.Tested.Locking {
-		add(&locking, s.From, s.Until, report.Green, "lock requests", "the command")
-	}
-	for _, f := range r.History.Faults {
-		if f.Process != 0 {
-			add(&holders, f.Begin, min(f.Ending, r.Stopped), report.Purple, f.Name+":holder", Target(&f))
-		}
-	}
-	for _, line := range r.Tested.Output {
-		add(&output, line.At, line.At, report.Blue, "output", fmt.Sprintf("%.200s", strings.TrimSpace(line.Text)))
-	}
-	rows := slices.DeleteFunc([]report.Row{locking, holders, output}, func(row report.Row) bool { return row.Spans == nil })
-	return report.Block{Heading: "Timeline", Text: "The state of each node, and what the command did. Hover over a bar for details.",
-		Chart: &report.Timeline{About: "faults, nodes and output over time", X: r.timeAxis(), Bands: r.bands(), Rows: append(r.nodes(), rows...)}}
-}
-
-// commandLog interleaves the command's output with the faults and outages.
-func (r *Report) commandLog() report.Block {
-	var log []report.LogLine
-	event := func(at time.Duration, text string) {
-		if at <= r.Stopped {
-			log = append(log, report.LogLine{At: at.Seconds(), Text: text, Event: true})
-		}
-	}
-	for _, f := range r.History.Faults {
-		event(f.Begin, faultText(&f))
-		if f.Name != "kill" || f.Process == 0 {
-			event(f.Ending, "end of "+faultText(&f))
-		}
-	}
-	for _, o := range r.Outages {
-		event(o.From, "outage: no majority of the nodes is granting locks")
-		event(o.Until, "end of outage")
-	}
-	for _, line := range r.Tested.Output {
-		log = append(log, report.LogLine{At: line.At.Seconds(), Text: strings.TrimRight(line.Text, "\r\n")})
-	}
-	slices.SortStableFunc(log, func(a, b report.LogLine) int { return cmp.Compare(a.At, b.At) })
-	block := report.Block{Heading: "Output and faults", Log: log}
-	if shown := len(r.Tested.Output); shown < r.Tested.Lines {
-		block.Text = fmt.Sprintf("The last %s of %s lines. See output.log for all of them.", report.Grouped(shown), report.Grouped(r.Tested.Lines))
-	}
-	return block
 }

@@ -9,22 +9,23 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// This file is the fault planned-failover: what redlock failover does, and what that may cost.
+// This file implements the planned-failover fault, which runs the code of redlock failover.
 
-// handover is what a planned failover has done. Its zero value is one that has not paused writes.
-type handover struct {
-	history.Span // from the pause of the old master until the new one has taken its place
-	// waits says that the new master has a restart wait, as when the machine was too busy for the proof.
+// handoff describes a planned failover. It is zero if the failover did not pause writes.
+type handoff struct {
+	history.Span // from pausing the old master until the new one has replaced it
+	// waits is set if the new master has a restart wait, because the failover could not prove that it
+	// has every write.
 	waits bool
 }
 
 func isPlannedFailover(f testbed.Fault) bool { return f.Kind == testbed.PlannedFailover }
 
-// FailOver replaces the master as redlock failover does. An attempt that changes nothing is repeated.
+// FailOver replaces the master as redlock failover does. It retries attempts that changed nothing.
 func (r *run) FailOver(ctx context.Context) error {
-	group, _ := access.GroupAt(r.nodes.AdminAddrs()[0]) // Only the layout Sentinel has this fault.
+	group, _ := access.GroupAt(r.nodes.AdminAddrs()[0]) // Only the Sentinel layout supports this fault.
 	return testbed.Patiently(ctx, func(ctx context.Context) error {
-		var h handover
+		var h handoff
 		asked := false
 		result, err := failover.Run(ctx, failover.Config{Group: group, Progress: func(step failover.Step, _ string) {
 			switch step {
@@ -47,16 +48,16 @@ func (r *run) FailOver(ctx context.Context) error {
 		}
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		r.handover = h
+		r.handoff = h
 		return nil
 	})
 }
 
-// planned corrects f, the record of a planned failover that has ended. The time in which the command
-// waits for the Sentinels excuses nothing, and a failover with a proof excuses no restart wait. mu must
-// be held.
+// planned corrects f, the record of a completed planned failover. The checks allow no outage while the
+// command waits for the Sentinels, and no restart wait if it proved that none is needed. mu must be
+// held.
 func (r *run) planned(f history.Fault) history.Fault {
-	h := r.handover
+	h := r.handoff
 	f.Begin, f.Active, f.Ending, f.Recovered = h.From, h.From, h.Until, h.Until+grace
 	f.Failover = h.Until - h.From
 	if h.waits {

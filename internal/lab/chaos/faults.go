@@ -16,7 +16,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file is how a run chooses the process that a fault hits, and records its faults.
+// This file chooses the worker that a fault hits, and records the faults of a run.
 
 // Find implements [testbed.Clients] for the built-in clients.
 func (r *run) Find(_ context.Context, fault testbed.Fault) (testbed.Victim, string) {
@@ -26,8 +26,8 @@ func (r *run) Find(_ context.Context, fault testbed.Fault) (testbed.Victim, stri
 	return nil, ""
 }
 
-// findWorker returns the operator, or a process of clients: the one that the fault fits best. Workers of
-// the first version cannot be slow.
+// findWorker returns the operator, or the worker that the fault fits best. Workers of the first release
+// cannot be slowed down, and only those of this revision can be cut off.
 func (r *run) findWorker(fault testbed.Fault) *testbed.Worker {
 	if fault.Target == "operator" {
 		return r.operator.Load()
@@ -38,7 +38,8 @@ func (r *run) findWorker(fault testbed.Fault) *testbed.Worker {
 	best := unfit
 	for _, i := range rand.Perm(len(r.workers)) {
 		w := r.workers[i]
-		if r.hitWorkers[w.Name] || fault.Kind == testbed.Slow && r.version(i) == firstVersion {
+		unsupported := fault.Kind == testbed.Slow && r.version(i) == firstVersion || fault.Kind == testbed.Cut && r.other(i) != nil
+		if r.hitWorkers[w.Name] || unsupported {
 			continue
 		}
 		if fit := r.fit(fault, i+1); fit > best {
@@ -51,15 +52,16 @@ func (r *run) findWorker(fault testbed.Fault) *testbed.Worker {
 	return found
 }
 
-// How well a fault fits a process.
+// How suitable a process is as the target of a fault.
 const (
 	unfit = iota
 	fits
 	fitsBest
 )
 
-// fit returns how well a fault fits a process. A holder is one that holds a shared key for long. If
-// it is killed, a reader is best: the other readers go on while its time runs out. mu must be held.
+// fit returns how well a fault fits a process. A holder is a process with a long-lived lock on a shared
+// key. For a kill, a reader is best, because the other readers continue while its lease expires. mu must
+// be held.
 func (r *run) fit(fault testbed.Fault, process int) int {
 	if fault.Target != "holder" {
 		return fits
@@ -78,14 +80,13 @@ func (r *run) fit(fault testbed.Fault, process int) int {
 	return fit
 }
 
-// inject records what has become of an injection, and tells of it.
+// inject records and announces the progress of an injection.
 func (r *run) inject(i testbed.Injection) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if i.Started.IsZero() {
 		why := i.Error
 		if i.Fault.Target == "holder" {
-			r.missedHolders++
 			why = "no process was found holding a lock"
 		}
 		r.Notify(Event{At: r.now(), Text: fmt.Sprintf("skipped %s:%s: %s", i.Fault.Kind, i.Fault.Target, why)})
@@ -108,8 +109,8 @@ func (r *run) inject(i testbed.Injection) {
 	}
 	f := r.fault(i)
 	r.faults[fmt.Sprint(i.Fault, i.From, i.Nodes, i.Client, i.Started.UnixNano())] = f
-	if i.Fault.Kind == testbed.PlannedFailover && r.handover.waits {
-		i.Fault.Kind = testbed.Failover // For holders, it was a plain one.
+	if i.Fault.Kind == testbed.PlannedFailover && r.handoff.waits {
+		i.Fault.Kind = testbed.Failover // For holders, it was an ordinary failover.
 	}
 	if over {
 		r.history.Obstacles = append(r.history.Obstacles, obstaclesOf(i, f)...)
@@ -122,7 +123,7 @@ func (r *run) inject(i testbed.Injection) {
 		r.history.Troubles = append(r.history.Troubles, text)
 	case over:
 		delay, _ := time.ParseDuration(i.Fault.Value)
-		if i.Client != "" && delay >= redlock.DefaultNodeTimeout { // no node answered it in time
+		if i.Client != "" && (delay >= redlock.DefaultNodeTimeout || i.Fault.Kind == testbed.Cut) { // no node answered it in time
 			stall := history.Span{From: f.Begin, Until: f.Recovered + grace}
 			r.history.Stalls = append(r.history.Stalls, history.Stall{Process: f.Process, Span: stall})
 		}
@@ -132,19 +133,21 @@ func (r *run) inject(i testbed.Injection) {
 			delete(r.hitWorkers, i.Client)
 		}
 		if i.Until == i.From && !changes {
-			return // it was over at once
+			return // it was instantaneous
 		}
 		text = "end of " + text
 	case i.Stopping.IsZero() && !i.Replaced.IsZero():
 		r.Notify(Event{At: r.now(), Text: fmt.Sprintf("%s: new master after %s", Target(&f), report.Short(f.Failover))})
 		return
 	case !i.Stopping.IsZero() || i.Error != "" || i.Active.IsZero() != changes:
-		return // a change of the nodes is told when it begins, all else when it is in effect
+		return // a change of the nodes is announced when it begins, and other faults when they take effect
+	default:
+		text += holding(&f)
 	}
 	r.Notify(Event{At: r.now(), Text: text, Fault: &f, Over: over})
 }
 
-// fault returns what an injection has done so far.
+// fault returns the history record of an injection in its current state.
 func (r *run) fault(i testbed.Injection) history.Fault {
 	at := func(t time.Time) time.Duration {
 		if t.IsZero() {
@@ -154,12 +157,15 @@ func (r *run) fault(i testbed.Injection) history.Fault {
 	}
 	f := history.Fault{Name: faultName(i.Fault), Begin: at(i.Started), Active: at(i.Active), Ending: at(i.Stopping), Recovered: at(i.Over)}
 	effect := effects[i.Fault.Kind]
+	hit, hitsCommand := i.Victim.(*strike)
 	switch {
-	case i.Fault.Kind == testbed.Nodes: // it takes a while, and is never undone
+	case i.Fault.Kind == testbed.Nodes: // a membership change takes time, and is never undone
 		f.Active = f.Begin
 		return f
-	case i.Client != "" && len(r.Args) > 0: // the command's processes go by their IDs
-		_, _ = fmt.Sscanf(i.Client, "process %d", &f.Process)
+	case hitsCommand:
+		if f.Client, f.Key = hit.hold.Number, hit.hold.Key; hit.process != nil {
+			f.Process = hit.process.Pid
+		}
 		return f
 	case i.Client != "":
 		// Process 0 is the operator.
@@ -170,10 +176,10 @@ func (r *run) fault(i testbed.Injection) history.Fault {
 		f.Nodes = append(f.Nodes, n+1)
 	}
 	f.Tolerated = i.Error == "" && isSmallDelay(i.Fault)
-	// Whether a majority of the list is down is known only if the list always has all nodes.
+	// The checks can tell whether a majority is down only if the list always contains all nodes.
 	f.Down = effect.away && i.Error == "" && r.history.Nodes == len(r.nodes.Nodes())
-	if i.Error != "" { // the nodes may be away or not
-		f.Name, f.Ending, f.Recovered = "failed "+f.Name, forever, forever
+	if i.Error != "" { // the nodes may or may not be down
+		f.Name, f.Failed, f.Ending, f.Recovered = "failed "+f.Name, true, forever, forever
 	} else if f.Recovered != forever {
 		if f.Recovered += grace; effect.waits && !r.Plain {
 			f.Recovered += r.wait()
@@ -185,14 +191,15 @@ func (r *run) fault(i testbed.Injection) history.Fault {
 	return r.withReplicas(f, i)
 }
 
-// isSmallDelay reports whether a fault only makes nodes slower, by so little that every round still
-// ends well within its timeout. Such a fault is no outage, even if it hits all nodes.
+// isSmallDelay reports whether a fault adds so little latency that every round still finishes well
+// within its timeout. Such a fault is not an outage, even if it hits all nodes.
 func isSmallDelay(fault testbed.Fault) bool {
 	delay, _ := time.ParseDuration(fault.Value)
 	return fault.Kind == testbed.Slow && delay <= redlock.DefaultNodeTimeout/10
 }
 
-// sortedFaults returns the faults by their beginnings. mu must be held, unless the run is over.
+// sortedFaults returns the faults in the order in which they began. mu must be held, unless the run is
+// over.
 func (r *run) sortedFaults() []history.Fault {
 	return slices.SortedFunc(maps.Values(r.faults), func(a, b history.Fault) int { return cmp.Compare(a.Begin, b.Begin) })
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// This file has the two processes that clean up even if the run is killed with SIGKILL. The janitor
+// This file contains the two processes that clean up even if the run is killed with SIGKILL. The janitor
 // removes containers and directories. The supervisor runs the user's command and kills everything that
 // it started. Both notice the end of the run when their standard input is closed.
 
@@ -38,7 +38,7 @@ func (r *run) startHelper(t task, files ...*os.File) (*helper, error) {
 		return nil, fmt.Errorf("start a cleanup process: %w", err)
 	}
 	h := &helper{Pipe: testbed.NewPipe(output, input), cmd: cmd, input: input}
-	_ = h.Send(t) // a helper that has died shows when it is read from
+	_ = h.Send(t) // if the helper has died, the next read reports it
 	return h, nil
 }
 
@@ -90,7 +90,7 @@ func supervise(pipe *testbed.Pipe, args, env []string) error {
 	}
 	pid := cmd.Process.Pid
 	_ = pipe.Send(pid) // if the run has died, the loop below notices
-	go func() {        // ends with this process
+	go func() {        // runs until this process exits
 		for signal := syscall.Signal(0); pipe.Receive(&signal) == nil; {
 			_ = syscall.Kill(-pid, signal)
 		}
@@ -122,8 +122,8 @@ func killDescendants() {
 		}
 		// Only children are killed, since their IDs cannot be reused before they are reaped. Their
 		// own children are then adopted.
-		for _, pid := range childrenByParent()[self] {
-			_ = syscall.Kill(pid, syscall.SIGKILL)
+		for _, child := range processTable()[self] {
+			_ = syscall.Kill(child.pid, syscall.SIGKILL)
 		}
 		time.Sleep(5 * time.Millisecond)
 	}

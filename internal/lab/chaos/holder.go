@@ -2,112 +2,190 @@ package chaos
 
 import (
 	"context"
-	"errors"
-	"math/rand/v2"
+	"fmt"
 	"os"
 	"syscall"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/lab/tap"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
-// Find returns a process of the command that holds a lock, or nil. The nodes say who owns a lock, the
-// tap which connections are that owner's, and the kernel which process has them open. Only
-// descendants of the supervisor are considered.
+// This file catches one of the command's clients while it holds a lock.
+
+const (
+	// searchTime is how long a fault with a fixed schedule waits for a holder.
+	searchTime = 8 * time.Second
+	// recoveryTime is the least time between two adaptive faults, in which the last victim reconnects.
+	recoveryTime = time.Second
+	// transitTime is how long a release that was already sent may take to reach the tap's records.
+	transitTime = 100 * time.Millisecond
+	// timerSlack is the shortest time worth sleeping for, since a timer may fire a millisecond late.
+	timerSlack = 300 * time.Microsecond
+	// blockingPatience is how long a fault waits to find the holder of a brief hold blocked.
+	blockingPatience = 3 * time.Second
+)
+
+// Find implements [testbed.Clients]. The tap knows which client holds which key, and on which
+// connections. For a pause or a kill, the kernel then says which process has those connections open.
+// Only descendants of the supervisor are signaled.
 //
-// The process is returned stopped. It is stopped before its lock is checked a second time, so that it
-// cannot release the lock between the check and the fault.
-func (c *commandRun) Find(ctx context.Context, _ testbed.Fault) (testbed.Victim, string) {
+// Such a process is returned stopped. It is stopped before its hold is checked a second time, so that
+// it cannot release the lock between the check and the fault.
+func (c *commandRun) Find(ctx context.Context, fault testbed.Fault) (testbed.Victim, string) {
+	patience := kindPatience
+	if fault.Adaptive {
+		timing.Sleep(ctx, time.Until(c.lastStrikeEnd().Add(recoveryTime)))
+		defer time.AfterFunc(searchTime, func() { c.say("%s:holder is still waiting for a holder", fault.Kind) }).Stop()
+	} else {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, searchTime)
+		defer cancel()
+		patience = searchTime / 2
+	}
+	s := c.newSearch(fault.Kind, patience)
+	for ctx.Err() == nil {
+		hit, wait := c.tryStrike(s, fault)
+		if hit != nil {
+			return hit, hit.name()
+		}
+		c.await(ctx, wait)
+	}
+	return nil, ""
+}
+
+func (c *commandRun) lastStrikeEnd() time.Time {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(c.strikes) == 0 {
+		return time.Time{}
+	}
+	return c.strikes[len(c.strikes)-1].ended
+}
+
+func (c *commandRun) newSearch(fault testbed.FaultKind, patience time.Duration) *search {
+	s := &search{fault: fault, began: time.Now(), patience: patience,
+		kindHits: map[string]int{}, keyHits: map[string]int{}, spared: map[*tap.Client]time.Time{}}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, earlier := range c.strikes {
+		h := c.tap.Follow(earlier.hold)
+		if missed := !h.Released.IsZero() && h.Released.Before(earlier.ended); !missed {
+			s.kindHits[h.Kind]++
+			s.keyHits[h.Key]++
+		}
+	}
+	return s
+}
+
+// tryStrike hits a holder if one is due. Otherwise it returns how long to wait before the next try.
+func (c *commandRun) tryStrike(s *search, fault testbed.Fault) (_ *strike, wait time.Duration) {
 	c.finding.Lock()
 	defer c.finding.Unlock()
-	// The first attempts may be too slow to catch a holder, but they fill the cache of processOf.
-	for deadline := time.Now().Add(searchTime); time.Now().Before(deadline); {
-		if victim, name := c.stopHolder(ctx); victim != nil {
-			return victim, name
-		}
-		if testbed.Sleep(ctx, 10*time.Millisecond) != nil {
-			break
-		}
+	t, found := s.next(time.Now(), c.tap.Kinds())
+	if !found {
+		return nil, workStart
 	}
-	return nil, ""
+	hit := &strike{run: c, fault: fault, hold: t.Hold}
+	if fault.Kind != testbed.Cut {
+		// The first lookup may take longer than the hold, but the next one is cached.
+		hit.process = c.processOf(t.Client)
+	}
+	if unreachable := fault.Kind != testbed.Cut && hit.process == nil; unreachable || c.isStruck(t.Client) {
+		s.spared[t.Client] = time.Now().Add(recoveryTime / 2) // it may be reconnecting
+		return nil, 0
+	}
+	if wait := time.Until(t.earliest); wait > timerSlack {
+		return nil, wait
+	}
+	if t.brief && hit.process != nil && s.awaitsBlocking(hit.process.Pid) {
+		return nil, timerSlack
+	}
+	if time.Now().After(t.latest) {
+		return nil, 0
+	}
+	hit.began = time.Now()
+	if hit.process != nil && !c.catch(hit) {
+		return nil, 0
+	}
+	c.tap.Follow(t.Hold)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.strikes = append(c.strikes, hit)
+	return hit, 0
 }
 
-// searchTime is how long a fault waits for one of the command's processes to hold a lock.
-const searchTime = 5 * time.Second
-
-func (c *commandRun) stopHolder(ctx context.Context) (testbed.Victim, string) {
-	locks := c.nodes.Locks(ctx)
-	rand.Shuffle(len(locks), func(i, j int) { locks[i], locks[j] = locks[j], locks[i] })
-	for _, lock := range locks {
-		pid := c.processOf(lock)
-		c.mu.Lock()
-		busy := c.hitWorkers[processName(pid)]
-		c.mu.Unlock()
-		if pid == 0 || busy || ctx.Err() != nil {
-			continue
-		}
-		p := openDescendant(c.supervisor.cmd.Process.Pid, pid)
-		if p == nil {
-			continue
-		}
-		h := holder{p}
-		if h.Suspend() == nil && c.stillHolds(ctx, lock) {
-			c.mu.Lock()
-			c.hitWorkers[processName(pid)] = true
-			c.mu.Unlock()
-			c.say("%s holds %q", processName(pid), lock.Key)
-			return h, processName(pid)
-		}
-		_ = h.Resume()
+// awaitsBlocking reports whether it is better not to stop the holder of a brief hold just now.
+//
+// On a busy machine, a holder may not have read its grant yet, or may be about to send its release. But if
+// all its threads are blocked, it is in the middle of its work, waiting for a timer or for I/O. Work that
+// only computes never blocks, so eventually the timing alone has to do.
+func (s *search) awaitsBlocking(pid int) bool {
+	if s.awaitingSince.IsZero() {
+		s.awaitingSince = time.Now()
 	}
-	return nil, ""
+	return time.Since(s.awaitingSince) < blockingPatience && isRunnable(pid)
 }
 
-// processOf returns the descendant that owns a lock, or 0. Results are cached, because reading the
-// kernel's table of connections can take longer than a lock is held.
-func (c *commandRun) processOf(lock testbed.Lock) int {
-	client := testbed.ClientOf(lock.Owner)
-	connections := c.Nodes.Tap.Connections(lock.Owner)
-	if len(connections) == 0 { // it has exited, and its process ID may have been reused
-		return 0
+// catch stops a process, and reports whether that happened during its hold. If not, it resumes it.
+func (c *commandRun) catch(hit *strike) bool {
+	holds := hit.Suspend() == nil
+	for deadline := time.Now().Add(transitTime); holds && time.Now().Before(deadline); {
+		time.Sleep(transitTime / 20)
+		h := c.tap.Follow(hit.hold)
+		// A second request may be part of the acquisition, as when the fencing token is written back.
+		holds = h.Released.IsZero() && h.TakenOver.IsZero() && h.Renewed.Before(hit.began)
 	}
-	if pid := c.processes[client]; pid != 0 {
-		return pid
+	if !holds {
+		_ = hit.process.Signal(syscall.SIGCONT) // it may have exited
 	}
-	if c.processes == nil || len(c.processes) > 1000 {
-		c.processes = map[string]int{}
-	}
-	for _, conn := range connections {
-		if pid := connectedBy(conn, descendants(c.supervisor.cmd.Process.Pid)); pid != 0 {
-			c.processes[client] = pid
-			return pid
-		}
-	}
-	return 0
+	return holds
 }
 
-// stillHolds reports whether the client that owned a lock still owns that key, possibly with a newer
-// lease.
-func (c *commandRun) stillHolds(ctx context.Context, lock testbed.Lock) bool {
-	for _, now := range c.nodes.Locks(ctx) {
-		if now.Key == lock.Key && testbed.ClientOf(now.Owner) == testbed.ClientOf(lock.Owner) {
+// isStruck reports whether a client is dead, or in the middle of another fault.
+func (c *commandRun) isStruck(client *tap.Client) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range c.strikes {
+		if s.hold.Client == client && s.ended.IsZero() {
 			return true
 		}
 	}
 	return false
 }
 
-// holder is a process of the command. It implements [testbed.Victim].
-type holder struct{ process *os.Process }
-
-func (h holder) Kill() error    { return h.signal(syscall.SIGKILL) }
-func (h holder) Suspend() error { return h.signal(syscall.SIGSTOP) }
-func (h holder) Resume() error  { return h.signal(syscall.SIGCONT) }
-func (holder) Send(any) error   { return errors.ErrUnsupported }
-
-func (h holder) signal(s syscall.Signal) error {
-	if err := h.process.Signal(s); !errors.Is(err, os.ErrProcessDone) {
-		return err
+// await returns after d, or earlier if a new hold begins.
+func (c *commandRun) await(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-c.tap.Granted():
+	case <-time.After(d):
 	}
+}
+
+// processOf returns the descendant that a client runs in, or nil. c.finding must be held.
+func (c *commandRun) processOf(client *tap.Client) *os.Process {
+	connections := c.tap.Connections(client)
+	if len(connections) == 0 { // it has exited, and its process ID may have been reused
+		return nil
+	}
+	if p := c.processes[client]; p != nil {
+		return p
+	}
+	if c.processes == nil || len(c.processes) > 100 {
+		c.processes = map[*tap.Client]*os.Process{}
+	}
+	root := c.supervisor.cmd.Process.Pid
+	candidates := descendants(root)
+	for _, conn := range connections {
+		if pid := connectedBy(conn, candidates); pid != 0 {
+			c.processes[client] = openDescendant(root, pid)
+			return c.processes[client]
+		}
+	}
+	c.unreachable = true
 	return nil
 }
+
+func clientName(number int) string { return fmt.Sprint("client ", number) }

@@ -7,8 +7,8 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// obstaclesOf returns what an injection means for holders. f is its record as a fault, which lasts
-// until clients have noticed its end, and until a restart wait is over.
+// obstaclesOf returns the obstacles that an injection creates for holders. f is the injection's record,
+// which lasts until clients have noticed the recovery and any restart wait is over.
 func obstaclesOf(i testbed.Injection, f history.Fault) (obstacles []history.Obstacle) {
 	o := history.Obstacle{Kind: history.Silent, Process: f.Process, Span: history.Span{From: f.Begin, Until: f.Recovered}}
 	changesList := i.Fault.Kind == testbed.Nodes

@@ -14,10 +14,10 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file is about runs in which the list of nodes changes.
+// This file handles runs in which the list of nodes changes.
 
-// firstNodes notes with which nodes the clients begin. It returns the rest of the plan, and how
-// many nodes the smallest list has: while that may lack a majority, clients need not get locks.
+// firstNodes records the nodes that the clients start with. It returns the rest of the plan and the size
+// of the smallest list. The checks expect locks only while even that list has a majority.
 func (r *run) firstNodes(plan []testbed.Injection) (rest []testbed.Injection, fewest int) {
 	r.addrs = r.nodes.Addrs()
 	fewest = len(r.nodes.Nodes())
@@ -35,7 +35,7 @@ func (r *run) firstNodes(plan []testbed.Injection) (rest []testbed.Injection, fe
 	return rest, fewest
 }
 
-// choose returns the addresses of these nodes, counted from 0.
+// choose returns the addresses of these nodes, which are numbered from 0.
 func (r *run) choose(nodes []int) (addrs []string) {
 	for _, n := range nodes {
 		addrs = append(addrs, r.nodes.Addrs()[n])
@@ -43,8 +43,8 @@ func (r *run) choose(nodes []int) (addrs []string) {
 	return addrs
 }
 
-// Change makes these the deployment's nodes, as redlock nodes set does. If the operator is killed,
-// or gives up because nodes fail, the next one goes on.
+// Change sets the deployment's nodes, as redlock nodes set does. If the operator process is killed, or
+// gives up because nodes fail, a new one continues the change.
 func (r *run) Change(ctx context.Context, nodes []int) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute+10*r.wait())
 	defer cancel()
@@ -79,8 +79,8 @@ func (r *run) Change(ctx context.Context, nodes []int) error {
 	}
 }
 
-// excuse adds a fault and a stall for each process of the first version, from the first change
-// of the nodes on: it does not follow, and gets no locks.
+// excuse adds a fault and a stall for each process of the first release, starting at the first change of
+// the nodes. Those clients cannot follow the change, so they get no more locks.
 func (r *run) excuse() {
 	h := r.history
 	first := slices.IndexFunc(h.Faults, func(f history.Fault) bool { return f.Begin > 0 && strings.HasPrefix(f.Name, string(testbed.Nodes)) })
@@ -108,8 +108,8 @@ func (w *worker) operate(ctx context.Context) error {
 	return w.pipe.Send(message{Ready: true})
 }
 
-// listed reports whether a node is in the latest list at a moment. While that is being changed, the
-// old nodes and the new ones are.
+// listed reports whether a node is in the list at a given time. During a change, both the old and the
+// new nodes are.
 func listed(faults []history.Fault, node int, at time.Duration) bool {
 	in := true
 	for _, f := range faults {

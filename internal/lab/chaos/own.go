@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/quorumlock/quorumlock/internal/inspect"
-	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -44,9 +44,9 @@ func (r *run) awaitAllNodes(ctx context.Context, locker *redlock.Locker) (why er
 				why = fmt.Errorf("refusing to inject faults while %s is not granting locks: %w", n.Addr, n.Err)
 			}
 		}
-		if err := testbed.Sleep(ctx, checkInterval); err != nil {
+		if !timing.Sleep(ctx, checkInterval) {
 			if why == nil {
-				return err
+				return ctx.Err()
 			}
 			return why
 		}

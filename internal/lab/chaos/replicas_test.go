@@ -10,7 +10,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// A fault of a node with replicas excuses what a failover and its restart wait cost, and no more.
+// A fault on a node with replicas excuses only the outage of a failover and its restart wait.
 func TestWhatFailoversMayCost(t *testing.T) {
 	const s = time.Second
 	start := time.Now()
@@ -19,7 +19,7 @@ func TestWhatFailoversMayCost(t *testing.T) {
 		layout            testbed.Layout
 		kind              testbed.FaultKind
 		failsOver         bool
-		ending, recovered time.Duration // the latter without the grace, and the restart wait
+		ending, recovered time.Duration // recovered excludes the grace period and the restart wait
 		waits, tolerated  bool
 	}{
 		{"a new master with a replica grants", testbed.Sentinel, testbed.Kill, true, 3 * s, 4 * s, true, false},
@@ -46,14 +46,14 @@ func TestWhatFailoversMayCost(t *testing.T) {
 	}
 }
 
-// A planned failover excuses its pause, and a restart wait only if it has left one.
+// A planned failover excuses its write pause, and a restart wait only if it caused one.
 func TestWhatPlannedFailoversMayCost(t *testing.T) {
 	const s = time.Second
 	start := time.Now()
 	for _, waits := range []bool{false, true} {
 		r := &run{start: start, nodes: &testbed.Bed{}, history: &history.History{}}
 		r.Nodes.Layout, r.MaxTTL = testbed.Sentinel, 30*s
-		r.handover = handover{Span: history.Span{From: 5 * s, Until: 6 * s}, waits: waits}
+		r.handoff = handoff{Span: history.Span{From: 5 * s, Until: 6 * s}, waits: waits}
 		end := start.Add(20 * s) // The command has waited for the Sentinels, before and afterwards.
 		f := r.fault(testbed.Injection{Fault: testbed.Fault{Kind: testbed.PlannedFailover}, Nodes: []int{0},
 			Started: start, Active: end, Stopping: end, Over: end})
@@ -67,8 +67,8 @@ func TestWhatPlannedFailoversMayCost(t *testing.T) {
 	}
 }
 
-// The table of costs has the worst of each kind of fault, the TTLs with which that was
-// measured, and all leases that were lost.
+// The cost table shows the worst case for each kind of fault, the TTLs in effect, and the total number
+// of lost leases.
 func TestCostText(t *testing.T) {
 	r := &Report{TTL: 2 * time.Second, MaxTTL: 2 * time.Second, Costs: []history.Cost{
 		{Fault: history.Fault{Name: "kill", Failover: 3 * time.Second}, Gap: 80 * ms, Lost: 1},
@@ -89,8 +89,8 @@ func TestCostText(t *testing.T) {
 	}
 }
 
-// With the library's defaults, the faults of a preset last for as many TTLs as otherwise, and a
-// restart wait is over before the next fault of a node with replicas begins.
+// With the library's defaults, a preset's faults last for the same number of TTLs, and each restart
+// wait is over before the next fault on a node with replicas.
 func TestDefaults(t *testing.T) {
 	for _, name := range []string{"sentinel", "cluster"} {
 		preset, _ := Find(name)

@@ -5,8 +5,8 @@ import (
 	"testing"
 )
 
-// Only revisions whose clients follow the list of nodes are held to that, and only those that have
-// readers and Spread are asked for these.
+// Only revisions that follow the list of nodes are expected to do so, and only those that support
+// readers and Spread are asked to use them.
 func TestFollows(t *testing.T) {
 	if err := exec.Command("git", "cat-file", "-e", "b3b8feb").Run(); err != nil {
 		t.Skip("the repository lacks the released revisions: ", err)

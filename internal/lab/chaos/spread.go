@@ -10,17 +10,18 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
-// This file is about runs in which processes share keys by Spread.
+// This file handles runs in which processes share keys with Spread.
 
 const (
 	tenantPrefix = "tenants/"
-	// tenantCount is a prime, so that the members never have equally many.
+	// tenantCount is prime, so that the keys never divide evenly.
 	tenantCount = 23
 )
 
-// tenants returns the keys that the members share, each after prefix.
+// tenants returns the keys that the members share, each with the given prefix.
 func tenants(prefix string) (keys []string) {
 	for i := range tenantCount {
 		keys = append(keys, fmt.Sprintf("%s%02d", prefix, i+1))
@@ -28,15 +29,15 @@ func tenants(prefix string) (keys []string) {
 	return keys
 }
 
-// settle returns how soon after a change each member must have its share. The keys of one that has
-// died are free after a TTL, and a new member warms up for as long. Another TTL is for heartbeats
-// and for asking again, and a second for the machine.
+// settle returns how soon after a change each member must have its share. A dead member's keys are free
+// after one TTL, and a new member's warm-up takes as long. A second TTL allows for heartbeats and
+// retries, and one more second for a busy machine.
 func (r *run) settle() time.Duration { return 2*r.TTL + time.Second }
 
-// spread is a member without a limit until stay ends.
+// spread runs a member without a key limit until stay is done.
 func (c *client) spread(ctx, stay context.Context) { c.spreadAs(ctx, stay, c.member()) }
 
-// member returns a member whose functions need some time to stop.
+// member returns a member whose callbacks take a while to stop.
 func (c *client) member() workload.Member {
 	return workload.Member{
 		Prefix: tenantPrefix,
@@ -59,35 +60,35 @@ func (c *client) spreadAs(ctx, stay context.Context, m workload.Member) {
 	}
 }
 
-// visit is a member that leaves when 7 of each 15 TTLs of the run are over, and stays away for two.
+// visit runs a member that leaves 7 TTLs into each period of 15, and stays away for 2 TTLs.
 func (c *client) visit(ctx context.Context) {
 	period := 15 * c.TTL
 	stay, leave := context.WithTimeout(ctx, period-(c.now()+8*c.TTL)%period)
 	defer leave()
 	c.spread(ctx, stay)
-	testbed.Sleep(ctx, 2*c.TTL)
+	timing.Sleep(ctx, 2*c.TTL)
 }
 
-// memberLimit lets three members take all tenants, and not two.
+// memberLimit is chosen so that three members can serve all tenants, but two cannot.
 const memberLimit = 9
 
-// limited is a member with a limit. After the loss of its lease, every third function hangs for
-// 20 TTLs.
+// limited runs a member with a key limit. One in three callbacks hangs for 20 TTLs after losing its
+// lease.
 func (c *client) limited(ctx context.Context) {
 	m := c.member()
 	m.MaxKeys = memberLimit
 	m.AfterLoss = func(r *rand.Rand) {
 		if r.IntN(3) == 0 {
-			testbed.Sleep(ctx, 20*c.TTL)
+			timing.Sleep(ctx, 20*c.TTL)
 		}
 	}
 	c.spreadAs(ctx, ctx, m)
 }
 
-// crash is a member that has its process killed halfway through its warm-up. It rests for the first
-// 10 of each 30 TTLs, because keys for which nobody else has room never settle beside it.
+// crash runs a member whose process is killed halfway through its warm-up. It is idle for the first 10
+// of every 30 TTLs, because keys for which no other member has room cannot settle while it runs.
 func (c *client) crash(ctx context.Context) {
-	if testbed.Sleep(ctx, max(0, 10*c.TTL-c.now()%(30*c.TTL))) != nil {
+	if !timing.Sleep(ctx, max(0, 10*c.TTL-c.now()%(30*c.TTL))) {
 		return
 	}
 	m := c.member()
@@ -96,15 +97,15 @@ func (c *client) crash(ctx context.Context) {
 	c.spreadAs(ctx, ctx, m)
 }
 
-// crash kills a worker that has asked for that, and lets it be replaced.
+// crash kills a worker at its own request, and allows it to be replaced.
 func (r *run) crash(w *testbed.Worker) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.hitWorkers[w.Name], r.keysLeft = true, true
-	_ = w.Kill() // it may have ended by itself
+	_ = w.Kill() // it may have exited already
 }
 
-// restartDelay returns after how long worker i is replaced when it has been killed.
+// restartDelay returns how long to wait before replacing worker i after it was killed.
 func (r *run) restartDelay(i int) time.Duration {
 	if slices.Contains(r.Preset.Processes[i], "crash") {
 		return r.TTL / 10
@@ -112,7 +113,7 @@ func (r *run) restartDelay(i int) time.Duration {
 	return r.Preset.Restart
 }
 
-// takeMember records that a member has come or gone. mu must be held.
+// takeMember records that a member has joined or left. mu must be held.
 func (r *run) takeMember(m history.Member) {
 	if m.Until == 0 {
 		r.members[m.Client] = m

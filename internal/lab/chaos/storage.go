@@ -13,24 +13,24 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/fencing"
 )
 
-// This file is what the locks protect: counters in a Redis that is no node.
+// This file implements the storage that the locks protect: counters on a separate Redis server.
 
-// counter returns a counter, after it has written it if there is an argument.
+// counter returns a counter's value. If there is an argument, it stores that first.
 var counter = fencing.NewScript(`if ARGV[1] then
 	redis.call('HSET', KEYS[1], 'value', ARGV[1])
 	redis.call('HINCRBY', KEYS[1], 'writes', 1)
 end
 return redis.call('HGET', KEYS[1], 'value') or '0'`)
 
-// fenced ends the name of each counter. Workers of the first version also have counters without
-// it, which do not check fences.
+// fenced is the suffix of each counter's key. Workers of the first release also have counters without
+// it, which do not check fencing tokens.
 const fenced = " fenced"
 
 // counterOf returns the key of the counter that a lease protects.
 func counterOf(a history.Attempt) string { return fmt.Sprintf("%s/%d%s", a.Keys[0], a.Slot, fenced) }
 
-// update reads the counter of a lease, holds the lease, and writes the counter one higher. It does
-// not look whether it still holds the lock, like most programs.
+// update reads a lease's counter, holds the lease, and writes the incremented value. Like most programs,
+// it does not check whether it still holds the lock.
 func (c *client) update(a history.Attempt, hold func()) {
 	value, err := c.count(a)
 	hold()
@@ -39,8 +39,8 @@ func (c *client) update(a history.Attempt, hold func()) {
 	}
 }
 
-// read reads the counter of a reader's lease before and after it holds the lease. If the storage
-// accepts both reads, no writer may have come between them.
+// read reads the counter at the start and the end of a reader's lease. If the storage accepts both
+// reads, they must return the same value.
 func (c *client) read(a history.Attempt, hold func()) {
 	before, err := c.count(a)
 	hold()
@@ -57,8 +57,7 @@ func (c *client) read(a history.Attempt, hold func()) {
 	}
 }
 
-// count reads or writes the counter of a lease, which refuses stale holders, and those without a
-// fence.
+// count reads or writes a lease's counter. The storage rejects stale and missing fencing tokens.
 func (c *client) count(a history.Attempt, write ...any) (int, error) {
 	run := counter.Run
 	if a.Shared {
@@ -71,12 +70,12 @@ func (c *client) count(a history.Attempt, write ...any) (int, error) {
 	return value, err
 }
 
-// note counts an event beside the counter of a lease.
+// note counts an event in the hash of a lease's counter.
 func (c *client) note(a history.Attempt, event string) {
 	c.storage.HIncrBy(context.Background(), counterOf(a), event, 1)
 }
 
-// counters returns what the storage has in the end.
+// counters returns the final contents of the storage.
 func counters(storage *miniredis.Miniredis) (all []history.Counter) {
 	for _, key := range storage.Keys() {
 		field := func(name string) int {

@@ -34,16 +34,24 @@ func judge(h *history.History) history.Verdict {
 	return v
 }
 
-// Summary states the verdict and the longest outage.
+// Summary states the verdict, what the nodes were, and the longest outage.
 func (r *Report) Summary() string {
-	outage := "A majority of the nodes was available throughout."
-	if r.LongestOutage > 0 {
-		outage = fmt.Sprintf("The longest outage (time without a majority) was %v.", r.LongestOutage.Round(100*time.Millisecond))
-	}
+	text := checksSummary(r.Verdict)
 	if r.Tested != nil {
-		return r.Tested.Conclusion + " " + outage
+		text = r.Tested.Conclusion
 	}
-	return checksSummary(r.Verdict) + " " + outage
+	if r.Nodes != "" {
+		text += " The run used " + r.Nodes + "."
+	}
+	switch outage, single := r.LongestOutage.Round(100*time.Millisecond), len(r.addrs) == 1; {
+	case single && r.LongestOutage > 0:
+		return text + fmt.Sprintf(" The longest outage (time in which Redis granted no locks) was %v.", outage)
+	case single:
+		return text + " Redis was available throughout."
+	case r.LongestOutage > 0:
+		return text + fmt.Sprintf(" The longest outage (time without a majority) was %v.", outage)
+	}
+	return text + " A majority of the nodes was available throughout."
 }
 
 func checksSummary(v history.Verdict) string {

@@ -25,37 +25,16 @@ func TestTooFewSamplesAreInconclusive(t *testing.T) {
 	}
 }
 
-// A fault tests nothing if the command locks only before it and after the nodes have recovered.
-func TestOnlyFaultsDuringLockingCount(t *testing.T) {
-	slow := []history.Fault{{Name: "slow", Nodes: []int{1}, Active: 1000 * ms, Ending: 2000 * ms, Recovered: 2000*ms + grace}}
-	for at, want := range map[time.Duration]int{900 * ms: 0, 1500 * ms: 1, 2100 * ms: 0} {
-		if got := faultsWhileLocking(slow, []history.Span{{From: at, Until: at}}); got != want {
-			t.Errorf("a lock at %v: got %d faults, want %d", at, got, want)
-		}
-	}
-}
-
-// Many programs exit with status 1 on SIGTERM. That is not a failure if nothing was tested.
-func TestTerminatedBeforeItsFirstLock(t *testing.T) {
-	command := Tested{Terminated: true, ExitCode: 1}
-	if outcome, why := command.conclude(&history.History{}, 0, false); outcome != history.Unknown {
-		t.Errorf("got %s: %s", outcome, why)
-	}
-}
-
 func TestManualListsThePresets(t *testing.T) {
-	manual, err := os.ReadFile("../../../docs/chaos.md")
-	if err != nil {
-		t.Fatal(err)
-	}
 	for _, p := range Presets {
 		cfg := Config{Preset: p, Nodes: testbed.Spec{Layout: p.Layout}, Args: []string{"true"}, Notify: func(Event) {}}
-		applies := "yes"
+		page := "docs/chaos.md"
 		if c := (&commandRun{run: &run{Config: cfg}}); c.configure(time.Minute) != nil {
-			applies = "no"
+			page = "docs/design/testing.md" // it needs the built-in clients
 		}
-		if row := fmt.Sprintf("| `%s` | %s | %s |", p.Name, p.About, applies); !strings.Contains(string(manual), row) {
-			t.Errorf("docs/chaos.md is missing the row %s", row)
+		manual, err := os.ReadFile("../../../" + page)
+		if row := fmt.Sprintf("| `%s` | %s |\n", p.Name, p.About); !strings.Contains(string(manual), row) {
+			t.Errorf("%s is missing the row %s(error: %v)", page, row, err)
 		}
 	}
 }

@@ -16,28 +16,30 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file is the worker process: what it is told, and what it tells.
+// This file implements the worker process and defines its messages.
 
-// task is what one worker process does. It is the first message that it receives. The worker may be
-// of another revision, so the fields of task and message keep their names and meanings.
+// task is the first message that a worker receives. The worker may be from another revision, so the
+// fields of task and message must keep their names and meanings.
 type task struct {
-	Process     int           // from 1
+	Process     int           // numbered from 1
 	Clients     []string      // names of actions, one for each client
-	FirstClient int           // number of the first of them, over all processes
-	Start       time.Duration // of the run, by sharedClock
+	FirstClient int           // number of the first client; clients are numbered across all processes
+	Start       time.Duration // when the run started, according to sharedClock
 	testbed.Route
 	TTL, MaxTTL time.Duration
 	Deployment  string
 	Plain       bool
-	Storage     string // address of a Redis that is no node, with the counters that the locks protect
-	Prefix      string // of every key
+	Storage     string // the address of the server with the counters that the locks protect
+	Prefix      string // prepended to every key
 	Seed        uint64
-	// Slowed: the run sends delays. The last one is added to each round trip of this process.
+	// Slowed is set if the run sends delays. The latest one is added to each round trip of this process,
+	// unless it is testbed.CutOff.
 	Slowed bool
-	// Next is for an operator, who has no clients: the nodes that shall be the deployment's.
+	// Next is set for an operator process, which has no clients. It is the new list of nodes.
 	Next []string
 	// Janitor and Args select the helper processes in helper.go.
 	Janitor   bool     `json:",omitempty"`
@@ -46,20 +48,20 @@ type task struct {
 
 // message is what a worker sends. One field is set.
 type message struct {
-	Step  string `json:",omitempty"` // of an operator's change
-	Ready bool   `json:",omitempty"` // to lock; from an operator: the change is complete
-	Left  bool   `json:",omitempty"` // some keys are left, which expire
-	// Attempt is sent when the client gets a lease, when that is extended, and when it has ended.
+	Step  string `json:",omitempty"` // a step in an operator's change
+	Ready bool   `json:",omitempty"` // ready to lock; from an operator, the change is complete
+	Left  bool   `json:",omitempty"` // some keys were left behind, and will expire
+	// Attempt is sent when a lease is acquired, when it is renewed, and when it has ended.
 	Attempt *history.Attempt `json:",omitempty"`
 	Release *history.Release `json:",omitempty"`
 	Stall   *history.Stall   `json:",omitempty"`
-	// Member is sent when a client calls Spread, and with its end when the client leaves.
+	// Member is sent when a client calls Spread, and again with its end time when the client leaves.
 	Member  *history.Member `json:",omitempty"`
-	Trouble string          `json:",omitempty"` // why a client cannot go on
+	Trouble string          `json:",omitempty"` // why a client cannot continue
 	Crash   bool            `json:",omitempty"` // the worker asks to be killed
 }
 
-// worker is one process of clients, which share a locker as the goroutines of a service do.
+// worker is one client process. Its clients share a locker, as the goroutines of a service do.
 type worker struct {
 	task
 	pipe    *testbed.Pipe
@@ -68,7 +70,7 @@ type worker struct {
 	storage *redis.Client
 }
 
-// Work does the task that a chaos run sends through pipe, until the run closes it.
+// Work performs the task that a chaos run sends through pipe, until the run closes it.
 func Work(pipe *testbed.Pipe) (err error) {
 	w := &worker{pipe: pipe}
 	if err := pipe.Receive(&w.task); err != nil {
@@ -118,6 +120,11 @@ func Work(pipe *testbed.Pipe) (err error) {
 	}
 	clients.Go(func() { watchStalls(ctx, w.now, w.Process, func(m message) { _ = pipe.Send(m) }) })
 	for delay := time.Duration(0); pipe.Receive(&delay) == nil; { // until the run is over
+		if delay == testbed.CutOff {
+			link.SetFault(memory.Cut)
+			continue
+		}
+		link.SetFault(memory.Healthy)
 		link.Slow(delay/2, delay)
 	}
 	stop()
@@ -125,27 +132,27 @@ func Work(pipe *testbed.Pipe) (err error) {
 	return nil
 }
 
-// sharedClock reads CLOCK_MONOTONIC, which all processes of this machine share: their leases are
-// compared by it.
+// sharedClock reads CLOCK_MONOTONIC, which all processes on this machine share, so that their leases can
+// be compared.
 func sharedClock() time.Duration {
 	var clock unix.Timespec
 	_ = unix.ClockGettime(unix.CLOCK_MONOTONIC, &clock) // every Unix has this clock
 	return time.Duration(clock.Nano())
 }
 
-// watchStalls reports when this process has not run for more than 200 ms, until ctx ends. A node
-// whose answers were not read in time counts as dead for a while, so a stall lasts for grace
-// longer.
+// watchStalls reports whenever this process has not run for more than 200 ms, until ctx is done. A
+// client treats a node whose replies it read too late as down for a while, so each stall is extended by
+// grace.
 func watchStalls(ctx context.Context, now func() time.Duration, process int, report func(message)) {
 	for last := now(); ctx.Err() == nil; last = now() {
-		testbed.Sleep(ctx, 50*time.Millisecond)
+		timing.Sleep(ctx, 50*time.Millisecond)
 		if at := now(); at-last > 200*time.Millisecond {
 			report(message{Stall: &history.Stall{Process: process, Span: history.Span{From: last, Until: at + grace}}})
 		}
 	}
 }
 
-// dial returns a locker with the run's settings. Its connections pass link, unless that is nil.
+// dial returns a locker with the run's settings. If link is not nil, its connections go through it.
 func (t task) dial(link *memory.Link) (*redlock.Locker, error) {
 	cfg := redlock.Config{Name: processName(t.Process), TTL: t.TTL, MaxTTL: t.MaxTTL, Deployment: t.Deployment, Logger: slog.New(slog.DiscardHandler)}
 	if t.Plain {

@@ -11,9 +11,9 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// This file is how a run starts its worker processes, and records what they send.
+// This file starts the worker processes and records their messages.
 
-// task is what all workers have in common.
+// task returns the settings that all workers share.
 func (r *run) task() task {
 	route := r.nodes.Route()
 	route.Addrs = r.addrs
@@ -24,13 +24,13 @@ func (r *run) task() task {
 		Prefix: r.prefix, Seed: r.Seed}
 }
 
-// startWorkers returns when all workers are ready.
+// startWorkers starts the workers and waits until they are ready.
 func (r *run) startWorkers(ctx context.Context, storage string) (err error) {
 	client := 1
 	for i, clients := range r.Preset.Processes {
 		t := r.task()
 		t.Process, t.FirstClient, t.Storage = i+1, client, storage
-		t.Slowed = slices.ContainsFunc(r.Faults, func(f testbed.Fault) bool { return f.Kind == testbed.Slow && f.Target == "client" })
+		t.Slowed = slices.ContainsFunc(r.Faults, func(f testbed.Fault) bool { return f.HitsClient() && (f.Kind == testbed.Slow || f.Kind == testbed.Cut) })
 		t.Clients = slices.DeleteFunc(slices.Clone(clients), func(name string) bool {
 			return r.Plain && actions[name].fenced || actions[name].since > r.version(i)
 		})
@@ -54,21 +54,22 @@ func (r *run) startWorkers(ctx context.Context, storage string) (err error) {
 	return err
 }
 
-// stopWorkers tells all workers to stop. One that is not ready may not listen yet, and is killed.
+// stopWorkers tells all workers to stop. It kills those that are still starting, which may not be
+// listening yet.
 func (r *run) stopWorkers() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	close(r.stopping)
 	for _, w := range r.workers {
 		if r.starting[w] {
-			_ = w.Kill() // it may have ended by itself
+			_ = w.Kill() // it may have exited already
 			r.keysLeft = true
 		}
 		w.Stop(testbed.WorkerTimeout)
 	}
 }
 
-// other returns the revision of worker i, from 0; nil if that is this one.
+// other returns the revision of worker i, counted from 0, or nil for the current revision.
 func (r *run) other(i int) *Revision {
 	if len(r.Others) == 0 || i%2 == 0 {
 		return nil
@@ -84,7 +85,7 @@ func (r *run) command(i int) *exec.Cmd {
 	return r.Worker()
 }
 
-// version returns what worker i can do.
+// version returns which actions worker i supports.
 func (r *run) version(i int) version {
 	switch other := r.other(i); {
 	case other == nil:
@@ -97,8 +98,8 @@ func (r *run) version(i int) version {
 	return firstVersion
 }
 
-// replace starts a successor for worker i, which has ended, if a fault has killed it and the preset
-// says so. Otherwise it returns nil.
+// replace starts a successor for worker i if a fault killed it and the preset replaces workers.
+// Otherwise it returns nil.
 func (r *run) replace(i int) *testbed.Worker {
 	if r.Preset.Restart == 0 {
 		return nil
@@ -115,10 +116,10 @@ func (r *run) replace(i int) *testbed.Worker {
 	default:
 	}
 	name := processName(i + 1)
-	if !r.hitWorkers[name] { // it has failed by itself
+	if !r.hitWorkers[name] { // it failed on its own
 		return nil
 	}
-	r.tasks[i].Seed++ // so that its clients do not repeat themselves
+	r.tasks[i].Seed++ // so that its clients make different random choices
 	r.tasks[i].Addrs = r.addrs
 	w, err := testbed.StartWorker(name, r.command(i), r.tasks[i])
 	if err != nil {
@@ -130,7 +131,8 @@ func (r *run) replace(i int) *testbed.Worker {
 	return w
 }
 
-// started notes that the successor of a killed worker is ready. From now on, faults may hit it.
+// started records that the replacement for a killed worker is ready, which makes it eligible for
+// faults.
 func (r *run) started(w *testbed.Worker) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -141,8 +143,8 @@ func (r *run) started(w *testbed.Worker) {
 
 func processName(number int) string { return fmt.Sprintf("process %d", number) }
 
-// listen records what a process sends, until it has ended. If a fault has killed it, its clients
-// held their leases, and were members, until then.
+// listen records a worker's messages until it exits. If a fault killed it, its leases and memberships
+// are recorded as lasting until then.
 func (r *run) listen(w *testbed.Worker, process int) {
 	for m := (message{}); w.Receive(&m) == nil; m = (message{}) {
 		if m.Ready {
@@ -158,7 +160,7 @@ func (r *run) listen(w *testbed.Worker, process int) {
 	defer r.mu.Unlock()
 	if err != nil {
 		r.history.Troubles = append(r.history.Troubles, err.Error())
-		r.keysLeft = true // it cannot have said so
+		r.keysLeft = true // it had no chance to report them
 	}
 	for _, m := range r.members {
 		if m.Process == process {
@@ -175,7 +177,7 @@ func (r *run) listen(w *testbed.Worker, process int) {
 	}
 }
 
-// lease names what a client holds. A client has one lease of a key at a time.
+// lease identifies a lease. A client has at most one per key.
 type lease struct {
 	client int
 	key    string
@@ -183,7 +185,7 @@ type lease struct {
 
 func leaseOf(a history.Attempt) lease { return lease{a.Client, a.Keys[0]} }
 
-// take records what a worker has sent, or a stall of this process.
+// take records a message from a worker, or a stall of this process.
 func (r *run) take(m message) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -206,7 +208,7 @@ func (r *run) take(m message) {
 	a := *m.Attempt
 	if a.Error == "" && a.Ended == 0 {
 		before := r.holding[leaseOf(a)]
-		if r.holding[leaseOf(a)] = a; before.Owner == a.Owner { // it was extended
+		if r.holding[leaseOf(a)] = a; before.Owner == a.Owner { // it was renewed
 			return
 		}
 	} else {

@@ -26,7 +26,7 @@ type Proxy struct {
 	running  sync.WaitGroup
 }
 
-// packet is the result of one read. One without data closes the connection.
+// packet is the result of one read. An empty packet closes the connection.
 type packet struct {
 	data []byte
 	to   net.Conn
@@ -117,7 +117,7 @@ func (p *Proxy) relay(ctx context.Context, client, server net.Conn) {
 	replies.Wait()
 }
 
-// read queues what arrives on one connection for the other, until the first is closed.
+// read queues the data from one connection for delivery to the other, until the first is closed.
 func (p *Proxy) read(ctx context.Context, from, to net.Conn) {
 	buffer := make([]byte, 1<<16)
 	for {

@@ -10,14 +10,14 @@ import (
 
 const ms = time.Millisecond
 
-// held is a lease that client had on keys from got to ended, after it had waited for 5 ms.
+// held returns an attempt in which client waited 5 ms, and then held keys from got to ended.
 func held(client int, fence uint64, got, ended time.Duration, keys ...string) Attempt {
 	return Attempt{Client: client, Process: client, Keys: keys, Wait: true, Called: got - 5*ms, Returned: got,
 		Owner: fmt.Sprint(keys, fence), Fence: fence, Trusted: ended + 50*ms, Ended: ended}
 }
 
-// good is a history that keeps every promise, and puts each to the test: two nodes of three are
-// away from 100 to 200 ms.
+// good returns a history that exercises and satisfies every guarantee. Two of three nodes are down from
+// 100 to 200 ms.
 func good() *History {
 	slot := func(a Attempt, slot int) Attempt { a.Slot, a.Limit = slot, 2; return a }
 	lost := held(1, 4, 60*ms, 165*ms, "a")
@@ -45,7 +45,7 @@ func good() *History {
 	}
 }
 
-// Every check fails when its promise is broken, and only then.
+// Each check fails if and only if its guarantee is violated.
 func TestCheck(t *testing.T) {
 	for _, c := range []struct {
 		name string
@@ -146,10 +146,10 @@ func wantBroken(t *testing.T, name string, h *History, want []string) {
 	}
 }
 
-// Readers may overlap, and have fences in any order. Writers are alone, and their fences part those
-// of the readers before and after them.
+// Readers may overlap, and their fencing tokens may be in any order. Writers are exclusive, and their
+// tokens separate those of earlier and later readers.
 func TestReaders(t *testing.T) {
-	// The leases of one key, in their order.
+	// The leases on one key, in order.
 	type leases struct{ writer, first, second, next Attempt }
 	both := []string{"exclusion", "readers"}
 	for _, c := range []struct {
@@ -193,7 +193,8 @@ func TestReaders(t *testing.T) {
 	}
 }
 
-// A run that was cut short, or not what was planned, is no pass, and fails only for what it broke.
+// A run that was cut short or did not go as planned does not pass, but fails only for actual
+// violations.
 func TestTroubleIsNoPass(t *testing.T) {
 	h := good()
 	h.Troubles, h.Searches[0].Error = []string{"a node could not be started again"}, "refused"
@@ -221,7 +222,7 @@ func (l lease) Fence() uint64       { return 7 }
 func (l lease) Slot() int           { return 2 }
 func (l lease) Left() time.Duration { return max(0, *l.until-*l.now) }
 
-// A client believes to hold the key until it stops, or until the end of the last extension.
+// A client considers the key held until it stops using it, or until its last renewal expires.
 func TestAttempt(t *testing.T) {
 	for _, c := range []struct {
 		name           string

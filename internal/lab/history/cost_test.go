@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// Each fault of nodes has the leases that were lost until the next one, and the longest time without
-// a lock that the nodes have granted.
+// Each node fault is charged with the leases lost until the next one, and with the longest gap between
+// granted locks.
 func TestCosts(t *testing.T) {
 	h := &History{Faults: []Fault{
 		{Name: "kill", Nodes: []int{1}, Begin: 20 * ms},
@@ -38,8 +38,8 @@ func TestToleratedFault(t *testing.T) {
 	}
 }
 
-// The last lock before a fault comes while the earlier fault is counted. The outage that follows is
-// not that fault's.
+// The last lock before a fault still falls in the previous fault's period. The outage that follows is
+// not charged to that earlier fault.
 func TestCostOfTheNextFault(t *testing.T) {
 	h := &History{Faults: []Fault{{Nodes: []int{1}, Begin: ms}, {Nodes: []int{1}, Begin: 10 * ms}}}
 	for _, at := range []time.Duration{4 * ms, 8 * ms, 90 * ms} {

@@ -15,7 +15,7 @@ func slowAll(roundTrip time.Duration) Obstacle {
 	return Obstacle{Kind: Slow, RoundTrip: roundTrip, Span: Span{50 * second, 200 * second}}
 }
 
-// judgeHolders returns what the check of holders finds in h, which has three nodes.
+// judgeHolders returns the result of the holders check on h, which has three nodes.
 func judgeHolders(h *History) (r Result) {
 	h.Nodes, h.Timeout, h.RoundTrip = 3, 500*ms, 10*ms
 	h.holders(&r)
@@ -33,16 +33,16 @@ func TestLostLeaseNeedsACause(t *testing.T) {
 	}{
 		{name: "healthy nodes"},
 		{name: "it is not renewed", change: func(a *Attempt) { a.TTL = 0 }, hasCause: true},
-		{name: "a short outage", obstacles: []Obstacle{during(Silent, 0, 96*second, 97500*ms)}},
-		{name: "a long outage", obstacles: []Obstacle{during(Silent, 0, 96*second, 98500*ms)}, hasCause: true},
-		{name: "an outage after the extend", obstacles: []Obstacle{during(Silent, 0, 97*second, 200*second)}},
+		{name: "an outage of half the TTL, with the reconnect", obstacles: []Obstacle{during(Silent, 0, 93100*ms, 98*second)}},
+		{name: "a longer outage", obstacles: []Obstacle{during(Silent, 0, 93100*ms, 98200*ms)}, hasCause: true},
+		{name: "an outage after the renewal", obstacles: []Obstacle{during(Silent, 0, 94*second, 200*second)}},
 		{name: "an outage of another process", obstacles: []Obstacle{{Kind: Silent, Process: 2, Span: hung.Span}}},
 		{name: "slow nodes", obstacles: []Obstacle{slowAll(1600 * ms)}},
 		{name: "nodes that are too slow", obstacles: []Obstacle{slowAll(1700 * ms)}, hasCause: true},
-		{name: "slow nodes break their connections", obstacles: []Obstacle{slowAll(second), during(Silent, 0, 96*second, 96*second)}, hasCause: true},
+		{name: "slow nodes break their connections", obstacles: []Obstacle{slowAll(second), during(Silent, 0, 94*second, 94*second)}, hasCause: true},
 		{name: "a hung minority", obstacles: []Obstacle{hung}},
 		{name: "a hung minority, and a rival", obstacles: []Obstacle{hung}, change: func(a *Attempt) { a.Own = false }, hasCause: true},
-		{name: "a hung node, and a short failure", obstacles: []Obstacle{hung, during(Silent, 2, 96*second, 96050*ms)}},
+		{name: "a hung node, and a short failure", obstacles: []Obstacle{hung, during(Silent, 2, 93*second, 93200*ms)}},
 		{name: "a hung node, and one that has just forgotten", obstacles: []Obstacle{hung, during(Forgetful, 2, 90*second, 90*second)}, hasCause: true},
 		{name: "a hung node, and one that has forgotten long ago", obstacles: []Obstacle{hung, during(Forgetful, 2, 70*second, 70*second)}},
 		{name: "a hung node, and one that has missed the grant", obstacles: []Obstacle{hung, during(Slow, 2, 80*second, 93*second)},

@@ -2,16 +2,16 @@ package history
 
 import "testing"
 
-// Each promise of Spread fails when it is broken, and only then. Client 7 is a member from 500 to
-// 1000 ms, and client 8 joins it at 600 ms. So it is calm from 550 to 600 ms, and from 650 ms on.
+// Each Spread check fails if and only if its guarantee is violated. Client 7 is a member from 500 to
+// 1000 ms, and client 8 joins at 600 ms, so the calm periods are from 550 to 600 ms and from 650 ms on.
 func TestSpread(t *testing.T) {
-	// The functions of the keys w, x and y. The last one is handed over.
+	// The functions for keys w, x and y. The last key is handed off.
 	type functions struct{ w, x, old, next Attempt }
 	function := func(a Attempt) Attempt {
 		a.Spread, a.Wait, a.Called = true, false, a.Returned
 		return a
 	}
-	// again ends the function of x at 700 ms, and calls it once more with the same lease.
+	// again stops the function for x at 700 ms, and calls it again under the same lease.
 	again := func(h *History, f *functions) {
 		second := f.x
 		f.x.Ended, second.Returned = 700*ms, 710*ms

@@ -11,23 +11,23 @@ import (
 	"strings"
 )
 
-// Page is one HTML file. Every text is escaped.
+// Page is one HTML file. All text is escaped.
 type Page struct {
 	Title    string
 	Verdict  Verdict
-	Lead     []string // what was looked at; a paragraph each
-	Warnings []string // what to know before believing the rest
+	Lead     []string // paragraphs that say what was tested
+	Warnings []string // caveats about the rest of the page
 	Blocks   []Block
 	Footer   []string
 }
 
-// Verdict is the banner of a page. Its zero value is no banner.
+// Verdict is the banner of a page. The zero value omits the banner.
 type Verdict struct {
-	Outcome string // "pass", "fail" or "unknown"; each has its own colour and sign
+	Outcome string // "pass", "fail" or "unknown", each with its own color and icon
 	Text    string // a sentence or two
 }
 
-// Block is a heading, how to read what follows, and a chart, a table or both.
+// Block is a section of a page: a heading, an explanation, and any of a chart, a log and a table.
 type Block struct {
 	Heading string
 	Text    string
@@ -41,9 +41,22 @@ type LogLine struct {
 	At    float64 // in seconds
 	Text  string
 	Event bool
+	// Fold, if not empty, hides the line behind this label, together with adjacent lines that have it.
+	Fold string
 }
 
-// Table is rows under a head. The first column is text and the others are numbers.
+// folds splits a log into runs of lines that have the same Fold.
+func folds(log []LogLine) (runs [][]LogLine) {
+	for i, line := range log {
+		if i == 0 || line.Fold != log[i-1].Fold {
+			runs = append(runs, nil)
+		}
+		runs[len(runs)-1] = append(runs[len(runs)-1], line)
+	}
+	return runs
+}
+
+// Table is a table with a header row. The first column is text and the others are numbers.
 type Table struct {
 	Head []string
 	Rows [][]string
@@ -61,6 +74,7 @@ var (
 
 	pageTemplate = template.Must(template.New("page").Funcs(template.FuncMap{
 		"upper": strings.NewReplacer("pass", "PASS", "fail", "FAIL", "unknown", "INCONCLUSIVE").Replace,
+		"folds": folds,
 		"style": func() template.CSS { return template.CSS(pageStyle) },
 		"draw":  func(p Plot) *drawing { return p.draw(true) },
 		"svg":   func(d *drawing) template.HTML { return template.HTML(d.svg()) },
@@ -70,13 +84,13 @@ var (
 // Write writes the page.
 func (p *Page) Write(w io.Writer) error { return pageTemplate.Execute(w, p) }
 
-// Picture is the charts of some blocks, below each other in one SVG image. Each block has one.
+// Picture stacks the charts of some blocks in one SVG image. Each block must have a chart.
 type Picture struct {
 	Title  string
 	Blocks []Block
 }
 
-// Write writes the picture as an SVG file that refers to nothing outside.
+// Write writes the picture as a self-contained SVG file.
 func (p *Picture) Write(w io.Writer) error {
 	const margin, line = 20, 34
 	var body strings.Builder

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// samplePage has everything that a page can have.
+// samplePage uses every kind of page element.
 func samplePage() *Page {
 	x := Axis{Name: "seconds", Max: 60, Format: func(v float64) string { return fmt.Sprintf("%.3g s", v) }}
 	bands := []Band{
@@ -50,7 +50,7 @@ func samplePage() *Page {
 	}
 }
 
-// A page and a picture load nothing, run no script, and texts cannot break out of them.
+// Pages and pictures load no resources, run no scripts, and escape all text.
 func TestPageStandsAlone(t *testing.T) {
 	sample := samplePage()
 	var page, picture strings.Builder
@@ -72,8 +72,8 @@ func TestPageStandsAlone(t *testing.T) {
 	}
 }
 
-// Broken promises are drawn over all else, and each name once, so that many of one kind leave room
-// for the others.
+// Violations are drawn on top of everything else. Each name is labeled once, so that many violations of
+// one kind leave room for the others.
 func TestBrokenPromisesAreSeen(t *testing.T) {
 	s := &Timeline{X: Axis{Max: 60, Format: Grouped[float64]}, Rows: []Row{{Name: "key", Spans: []Span{{0, 60, Kind{Blue, "held"}, ""}}}}}
 	for range 20 {
@@ -89,7 +89,7 @@ func TestBrokenPromisesAreSeen(t *testing.T) {
 	}
 }
 
-// An axis begins and ends at round values, and marks round ones between.
+// An axis starts and ends at round values, and has round ticks in between.
 func TestAxisMarksRoundValues(t *testing.T) {
 	for _, c := range []struct {
 		scale  Scale
@@ -114,7 +114,7 @@ func TestAxisMarksRoundValues(t *testing.T) {
 	}
 }
 
-// A page is as large as its screen, not as the run was long.
+// A page's size depends on the chart's resolution, not on the length of the run.
 func TestStripIsBounded(t *testing.T) {
 	held := Kind{Blue, "held"}
 	s := &Timeline{X: Axis{Max: 60, Format: Grouped[float64]}, Rows: []Row{{Name: "client 1"}}}
@@ -132,5 +132,5 @@ func TestStripIsBounded(t *testing.T) {
 
 var reference = regexp.MustCompile(`(?i)<(script|link|iframe|object|embed|base|form)\b|\b(src|srcset|srcdoc|href|data|action|poster)\s*=\s*["']|@import|url\(`)
 
-// references returns everything in a page by which it would load something or run a script.
+// references returns everything in a page that would load a resource or run a script.
 func references(page string) []string { return reference.FindAllString(page, -1) }

@@ -15,21 +15,22 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file has the worlds that take the caller's point of view. A world is a series of episodes. In
-// each, one process makes a call, the faults of trouble_test.go strike around the end of its work,
-// and the result is compared with what the nodes store and what another process can do afterwards.
-// calls_tickets_test.go has the episodes with tickets, and idle_test.go those that measure memory.
+// This file contains the simulations that test the library from the caller's point of view. Each
+// simulation is a series of episodes. In an episode, one process makes a call, the faults in
+// trouble_test.go are injected around the time its work finishes, and the result is compared with
+// what the nodes store and what another process can do afterwards. The ticket episodes are in
+// calls_tickets_test.go, and the memory episodes are in idle_test.go.
 
-var calls = kind{"Calls", func(t *testing.T, seed uint64) *world {
+var calls = kind{"Calls", func(t *testing.T, seed uint64) *simulation {
 	r := rand.New(rand.NewPCG(seed, 0))
 	ttl := pick(r, 3*time.Second, redlock.DefaultTTL, redlock.DefaultTTL, redlock.DefaultMaxTTL)
-	w := newSmallWorld(t, seed, pick(r, 1, 3, 3, 3, 3, 5), 0, ttl)
+	w := newSmallSimulation(t, seed, pick(r, 1, 3, 3, 3, 3, 5), 0, ttl)
 	rate := 1 + pick(r, -0.95, 0, 0.95)*drift
 	w.note("the TTL is %v, and the nodes' clocks run at a rate of %.2f", ttl, rate)
 	for _, n := range w.nodes {
 		n.SetRate(rate)
 	}
-	s := &stage{world: w, r: r, subject: w.launchSmall(1, ttl), witness: w.launchSmall(2, ttl)}
+	s := &stage{simulation: w, r: r, subject: w.launchSmall(1, ttl), witness: w.launchSmall(2, ttl)}
 	type play = func(*episode)
 	plays := []play{
 		(*episode).runFunction, (*episode).runFunction, (*episode).runJob, (*episode).lockAndUnlock,
@@ -38,7 +39,7 @@ var calls = kind{"Calls", func(t *testing.T, seed uint64) *world {
 	for i := range 10 {
 		s.play(fmt.Sprint("call/", i), pick(r, plays...), r.IntN(3) == 0)
 	}
-	switch r.IntN(14) { // Each of these costs more than the rest of the world.
+	switch r.IntN(14) { // Each of these is more expensive than the rest of the simulation.
 	case 0:
 		s.play("many", (*episode).handOff, r.IntN(3) == 0)
 	case 1:
@@ -52,35 +53,35 @@ var calls = kind{"Calls", func(t *testing.T, seed uint64) *world {
 	return w
 }}
 
-// Calls return within their documented times, their results are true, and an idle process does not
-// pay for the leases that it has had (R9).
+// Calls return within their documented time limits and report accurate results, and past leases do
+// not add to the cost of an idle process (R9).
 func TestCalls(t *testing.T) { calls.checkSmall(t) }
 
-// stage is a world with two processes.
+// stage is a simulation with two processes.
 type stage struct {
-	*world
+	*simulation
 	r       *rand.Rand
-	subject *process // makes the calls that are tested
+	subject *process // makes the calls under test
 	witness *process // checks their effects
 }
 
-// episode is one use of one key.
+// episode is a single scenario on a single key.
 type episode struct {
 	*stage
 	key     string
-	working []*memory.Node // the nodes that are not away for the whole episode
+	working []*memory.Node // the nodes that are not down for the whole episode
 	trouble trouble
 }
 
-// play runs an episode. A minority of the nodes may be away throughout, and the subject may have been
-// idle before.
+// play runs an episode. A minority of the nodes may be down throughout, and the subject may be left
+// idle beforehand.
 func (s *stage) play(key string, play func(*episode), minorityAway bool) {
 	e := &episode{stage: s, key: key, working: shuffled(s.r, s.nodes)}
 	defer time.Sleep(settled)
 	if minority := (len(s.nodes) - 1) / 2; minority > 0 && minorityAway {
 		defer s.setFault(pick(s.r, memory.Cut, memory.Cut, memory.Hung, memory.BlackHole), e.working[:minority]...)()
 		e.working = e.working[minority:]
-		if s.r.IntN(2) == 0 { // The subject finds out before the episode.
+		if s.r.IntN(2) == 0 { // Let the subject discover the failure before the episode.
 			_ = e.caller().Lock(context.Background(), workload.Call{Strategy: workload.TryLock, Keys: []string{"warm"}})
 		}
 	}
@@ -90,7 +91,7 @@ func (s *stage) play(key string, play func(*episode), minorityAway bool) {
 	e.trouble.running.Wait()
 }
 
-// caller returns a client of the subject.
+// caller returns a workload client in the subject process.
 func (e *episode) caller() *workload.Client {
 	c := e.subject.caller(1, e.random(e.r.Uint64()))
 	c.ProbeInterval = e.probeInterval()
@@ -98,13 +99,13 @@ func (e *episode) caller() *workload.Client {
 	return c
 }
 
-// lock makes a call for the episode's key. Trouble begins only once the subject has the key, so the
-// call must get it.
+// lock makes a call for the episode's key. Faults start only after the subject holds the key, so the
+// call must succeed.
 func (e *episode) lock(call workload.Call) {
 	call.Keys, call.Own = []string{e.key}, true
 	used, use := false, call.Use
 	call.Use = func(h *workload.Holding) {
-		if isFirst := !used; isFirst && use != nil { // Elect may lead again.
+		if isFirst := !used; isFirst && use != nil { // Elect may win another term.
 			use(h)
 		}
 		used = true
@@ -114,7 +115,7 @@ func (e *episode) lock(call workload.Call) {
 	}
 }
 
-// work starts the trouble, and holds the lease until the moment at which the trouble is aimed.
+// work starts the faults, and holds the lease until the moment that they target.
 func (e *episode) work(h *workload.Holding) {
 	h.Keep(context.Background(), e.startTrouble(h.Lease.Owner()))
 	e.note("the work on %s ends; the lease has %v left", e.key, h.Lease.Left())
@@ -152,8 +153,8 @@ func (e *episode) unlock(h *workload.Holding) {
 	}
 }
 
-// expectFree checks that the release reaches every node that comes back, even if the caller has not
-// waited for that.
+// expectFree checks that the release reaches every node that recovers, even if the caller did not
+// wait for it.
 func (e *episode) expectFree() {
 	e.awaitCalm()
 	for _, n := range e.working {
@@ -180,7 +181,7 @@ func (e *episode) runJob() {
 
 // closeLocker calls Close while a lease is held, and replaces the subject.
 func (e *episode) closeLocker() {
-	// Close waits for five seconds or one window, which must cover a reconnect and the release.
+	// Close waits for up to five seconds or one window, which must cover a reconnect and the release.
 	outlasts := min(3*time.Second, e.maxTTL/2)
 	p := e.subject
 	e.lock(workload.Call{Strategy: pick(e.r, workload.Lock, workload.Do), Use: func(h *workload.Holding) {
@@ -191,7 +192,7 @@ func (e *episode) closeLocker() {
 		e.note("Close returns %v", err)
 		took := e.now() - began
 		e.trouble.running.Wait()
-		time.Sleep(e.trouble.roundTrip + usualTrip) // Requests that are under way arrive.
+		time.Sleep(e.trouble.roundTrip + usualTrip) // Let in-flight requests arrive.
 		free := except(e.working, e.holders(h.Lease.Owner()))
 		switch {
 		case err == nil && isMajority(e.holders(h.Lease.Owner()), e.nodes):

@@ -12,16 +12,17 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file has the episodes with tickets. A ticket that a call has returned, or has left in force,
-// must work for as long as its holder was told.
+// This file contains the ticket episodes. A ticket that a call returns, or leaves in effect, must
+// stay valid for as long as its holder was told.
 
-// issued is a ticket, and the time until which it must work. The zero value is no ticket.
+// issued is a ticket and the time until which it must stay valid. The zero value means no ticket.
 type issued struct {
 	text  string
 	until time.Duration
 }
 
-// drawTicketTime returns a time for DetachFor. Many tickets are shorter than an outage.
+// drawTicketTime returns a random duration for DetachFor. Many tickets expire sooner than an outage
+// lasts.
 func (e *episode) drawTicketTime() time.Duration {
 	return pick(e.r, 0, 50*time.Millisecond+upTo(e.r, time.Second), 50*time.Millisecond+upTo(e.r, e.maxTTL), time.Hour, time.Hour)
 }
@@ -33,7 +34,7 @@ func (e *episode) issue(use func(*workload.Holding)) (t issued) {
 		text, err := h.Detach(context.Background(), d)
 		e.note("DetachFor(%v) returns %v", d, err)
 		if err == nil {
-			// Without a time of its own, a ticket has the lease's TTL, which allows for no drift.
+			// With a duration of 0, the ticket gets the lease's TTL, with no allowance for drift.
 			t = issued{text, called + cmp.Or(d, e.maxTTL*4/5)}
 			e.expectStored("Detach", t)
 		}
@@ -41,7 +42,7 @@ func (e *episode) issue(use func(*workload.Holding)) (t issued) {
 	return t
 }
 
-// detach calls DetachFor during the trouble.
+// detach calls DetachFor while faults are active.
 func (e *episode) detach() {
 	if t := e.issue(e.work); t.text != "" {
 		e.expectUsable(t)
@@ -50,7 +51,7 @@ func (e *episode) detach() {
 	}
 }
 
-// resume resumes a ticket, and calls Return or Unlock during the trouble.
+// resume resumes a ticket, and calls Return or Unlock while faults are active.
 func (e *episode) resume() {
 	t := e.issue(nil)
 	if t.until-e.now() < 2*usualTrip+redlock.DefaultNodeTimeout { // too short for a Resume
@@ -73,7 +74,7 @@ func (e *episode) resume() {
 	e.lock(call)
 }
 
-// changeTicket calls ExtendTicket or UnlockTicket during the trouble. Save may fail or panic.
+// changeTicket calls ExtendTicket or UnlockTicket while faults are active. Save may fail or panic.
 func (e *episode) changeTicket() {
 	t := e.issue(nil)
 	if t.text == "" {
@@ -124,7 +125,8 @@ func (e *episode) expectStored(op string, t issued) {
 	}
 }
 
-// expectUsable has the witness resume a ticket after the trouble, if the ticket lasts that long.
+// expectUsable has the witness resume a ticket after the faults have cleared, if the ticket is still
+// valid.
 func (e *episode) expectUsable(t issued) {
 	e.awaitCalm()
 	time.Sleep(upTo(e.r, 2*e.maxTTL)) // The ticket must not depend on the subject's lease.

@@ -12,26 +12,27 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/protocol"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// client is a goroutine of a process that does what package workload has. It checks at once what
-// can be seen only then.
+// client is a goroutine in a process that runs the calls from package workload. It checks the
+// invariants that can only be observed while a call is in progress.
 type client struct {
-	*world
+	*simulation
 	id      int
 	process *atomic.Pointer[process]
 	r       *rand.Rand
 }
 
-// work goes on until ctx ends.
+// work makes random lock calls until ctx is canceled.
 func (c *client) work(ctx context.Context) {
 	for {
 		mean := 100 * time.Millisecond
 		if c.calm.Load() {
 			mean = 2 * time.Second
 		}
-		if !pause(ctx, exponential(c.r, mean)) {
+		if !timing.Sleep(ctx, exponential(c.r, mean)) {
 			return
 		}
 		limited, cancel := workload.WithRandomTimeout(ctx, c.r, time.Second)
@@ -40,7 +41,8 @@ func (c *client) work(ctx context.Context) {
 	}
 }
 
-// caller returns a client of the process that records in the world's history, and checks nothing.
+// caller returns a workload client for the process that records to the simulation's history and
+// performs no checks.
 func (p *process) caller(id int, r *rand.Rand) *workload.Client {
 	return &workload.Client{
 		Number: id, Process: p.id, Locker: p.locker, Semaphore: p.semaphore,
@@ -48,7 +50,7 @@ func (p *process) caller(id int, r *rand.Rand) *workload.Client {
 	}
 }
 
-// lock makes one call of those that lock.
+// lock makes one randomly chosen locking call.
 func (c *client) lock(ctx context.Context, p *process) {
 	strategy := workload.Draw(c.r, c.plain)
 	if c.reads && c.r.IntN(2) == 0 {
@@ -68,8 +70,7 @@ func (c *client) lock(ctx context.Context, p *process) {
 	}
 	called := c.now()
 	returned := func() {
-		// Connections that open late have a time of their own, and the nodes are asked again when
-		// votes are split.
+		// Slow connection setup has its own timeout, and a split vote causes a retry.
 		if took := c.now() - called; !strategy.Waits && strategy.Locks != workload.Slot && took > 10*p.cfg.NodeTimeout {
 			c.broken("a call that does not wait took %v with a NodeTimeout of %v", took, p.cfg.NodeTimeout)
 		}
@@ -81,7 +82,7 @@ func (c *client) lock(ctx context.Context, p *process) {
 			c.count(&c.tally.terms)
 		}
 		c.hold(p, caller, h, ttl)
-		if strategy.Runs() && h.Lease.Err() != nil && pause(h.Given, 1) {
+		if strategy.Runs() && h.Lease.Err() != nil && timing.Sleep(h.Given, 1) {
 			c.broken("the context of a function goes on after its lease: %v", h.Lease.Err())
 		}
 	}
@@ -116,17 +117,17 @@ func (c *client) refused(ctx context.Context, strategy *workload.Strategy, err e
 	}
 	over := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
 	switch {
-	case kinds != 1:
+	case kinds > 1 || (kinds == 0 && !over): // A call may be canceled before the nodes reply.
 		c.broken("an error matches one sentinel: %v matches %d", err, kinds)
 	case over && ctx.Err() == nil:
 		c.broken("the context goes on, and the error says %v", err)
-	case strategy.Waits && ctx.Err() == nil && !errors.Is(err, redlock.ErrClosed) && !c.anew.Load():
+	case strategy.Waits && ctx.Err() == nil && !errors.Is(err, redlock.ErrClosed) && !c.unconfigured.Load():
 		c.broken("a call gave up waiting before its context ended: %v", err)
 	}
 }
 
-// hold keeps a new lease of caller for a while, sometimes until it is lost. From now on, all that
-// the caller does with the lease is checked.
+// hold keeps caller's new lease for a while, sometimes until it is lost. It also installs checks on
+// everything that the caller does with the lease.
 func (c *client) hold(p *process, caller *workload.Client, h *workload.Holding, ttl time.Duration) {
 	lease := h.Lease
 	c.count(&c.tally.locks)
@@ -137,7 +138,7 @@ func (c *client) hold(p *process, caller *workload.Client, h *workload.Holding, 
 	caller.Checks = workload.Checks{
 		Probed: func(h *workload.Holding) {
 			c.majority(lease)
-			if lease.Left() <= 0 && pause(ctx, 1) { // the timer of the context is due at this moment
+			if lease.Left() <= 0 && timing.Sleep(ctx, 1) { // the context's timer fires at this very instant
 				c.broken("a holder is told in time: nothing is left of its lease, and its context goes on")
 			}
 		},
@@ -147,7 +148,7 @@ func (c *client) hold(p *process, caller *workload.Client, h *workload.Holding, 
 	}
 	lasts := exponential(c.r, 100*time.Millisecond)
 	if c.r.IntN(10) == 0 {
-		lasts = exponential(c.r, ttl) // through a fault
+		lasts = exponential(c.r, ttl) // long enough to span a fault
 	}
 	h.Hold(context.Background(), lasts)
 	if err := lease.Err(); err != nil && !errors.Is(err, redlock.ErrLost) && !p.closed.Load() {
@@ -158,7 +159,7 @@ func (c *client) hold(p *process, caller *workload.Client, h *workload.Holding, 
 	}
 }
 
-// majority checks that a majority holds the keys of a lease, unless nodes lose their data.
+// majority checks that a majority holds a lease's keys, unless nodes can lose their data.
 func (c *client) majority(lease *redlock.Lease) {
 	for _, key := range strings.Split(lease.Key(), ",") {
 		holders := 0
@@ -174,10 +175,10 @@ func (c *client) majority(lease *redlock.Lease) {
 	}
 }
 
-// readersPrefix begins the name of the set that has the readers of a key (R11).
+// readersPrefix is the prefix of the sorted set that lists a key's readers (R11).
 const readersPrefix = "quorumlock:readers:"
 
-// holds reports whether a node keeps a key for owner, alone or as one of its readers.
+// holds reports whether a node stores key for owner, either exclusively or as one of its readers.
 func holds(n *memory.Node, key, owner string) bool {
 	value, _ := n.Get(key)
 	if value != protocol.AllReaders {
@@ -187,10 +188,10 @@ func holds(n *memory.Node, key, owner string) bool {
 	return int64(deadlines[owner]) > n.Now().UnixMicro()
 }
 
-// extended checks what Extend has returned.
+// extended checks the result of Extend.
 func (p *process) extended(h *workload.Holding, err error) {
 	switch {
-	case err == nil, errors.Is(err, redlock.ErrNoQuorum):
+	case err == nil, errors.Is(err, redlock.ErrNoQuorum), errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
 	case errors.Is(err, redlock.ErrLost), errors.Is(err, redlock.ErrUnlocked) && p.closed.Load():
 		if h.Lease.Err() == nil {
 			p.broken("a lease is held after Extend says %v", err)
@@ -200,7 +201,8 @@ func (p *process) extended(h *workload.Holding, err error) {
 	}
 }
 
-// unlocked checks what Unlock has returned. Package history judges whether it may fail, and when.
+// unlocked checks the result of Unlock. Package history checks whether and when it is allowed to
+// fail.
 func (p *process) unlocked(h *workload.Holding, err error) {
 	if err != nil && !errors.Is(err, redlock.ErrLost) && !errors.Is(err, redlock.ErrNoQuorum) && !p.closed.Load() {
 		p.broken("Unlock: %v", err)
@@ -210,8 +212,8 @@ func (p *process) unlocked(h *workload.Holding, err error) {
 	}
 }
 
-// finished checks what Do, RDo, Once or Elect has returned after its function. Package history
-// checks how long that took, and that ErrLost is true.
+// finished checks the result of Do, RDo, Once or Elect after its function has returned. Package
+// history checks how long the call took, and that any ErrLost is accurate.
 func (p *process) finished(h *workload.Holding, err error) {
 	switch {
 	case h.Lease.Err() == nil:
@@ -224,17 +226,18 @@ func (p *process) finished(h *workload.Holding, err error) {
 	}
 }
 
-// job is one run of a function by Once.
+// job is one execution of a Once function.
 type job struct {
 	process *process
-	ctx     context.Context // nil when it is over
-	until   time.Duration   // no other run may begin before
+	ctx     context.Context // nil once the function has returned
+	until   time.Duration   // no other execution may start before this time
 }
 
-// once runs a job, which no other client may run meanwhile, nor before atLeast is over.
+// once runs a job, and checks that no other client runs it concurrently or before atLeast has
+// elapsed.
 func (c *client) once(ctx context.Context, p *process, l *redlock.Locker) {
 	most := c.maxTTL
-	if c.moves { // the deployment's MaxTTL may be half of that
+	if c.moves { // the deployment's MaxTTL may have been halved
 		most /= 2
 	}
 	called, atLeast := c.now(), time.Duration(c.r.Int64N(int64(most)))
@@ -248,7 +251,7 @@ func (c *client) once(ctx context.Context, p *process, l *redlock.Locker) {
 		if last != nil && !last.process.closed.Load() && (c.now() < last.until || last.ctx != nil && last.ctx.Err() == nil) {
 			c.broken("Once runs one function at a time: the last one ends at %v", last.until)
 		}
-		pause(ctx, exponential(c.r, 100*time.Millisecond))
+		timing.Sleep(ctx, exponential(c.r, 100*time.Millisecond))
 		c.mu.Lock()
 		run.ctx = nil
 		c.mu.Unlock()
@@ -256,11 +259,12 @@ func (c *client) once(ctx context.Context, p *process, l *redlock.Locker) {
 	})
 }
 
-// stranger is a client whose MaxTTL is shorter than that of any list, so that the nodes refuse it.
-func (w *world) stranger(ctx context.Context, r *rand.Rand) {
+// stranger runs a client whose MaxTTL is shorter than that of any configuration, and checks that the
+// nodes refuse it.
+func (w *simulation) stranger(ctx context.Context, r *rand.Rand) {
 	p := w.open(0, redlock.Config{MaxTTL: w.maxTTL * 2 / 5, NodeTimeout: timeout}, r)
 	defer p.close()
-	for pause(ctx, exponential(r, 5*time.Second)) {
+	for timing.Sleep(ctx, exponential(r, 5*time.Second)) {
 		if lease, err := p.locker.TryLock(ctx, keys[0]); err == nil {
 			w.broken("a client with a shorter MaxTTL is refused: it got a lease, with %v left", lease.Left())
 		}

@@ -8,21 +8,21 @@ import (
 	"sync/atomic"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
-// This file has the worlds whose nodes are masters with replicas (R12, R13). In the rest of the
-// simulator, the first server of a node stands for the node's address.
+// This file supports simulations whose nodes are masters with replicas (R12, R13). The rest of the
+// simulator identifies such a node by its first server.
 
-// group is the servers of one node.
+// group is the set of servers that make up one node.
 type group struct {
 	*memory.Group
-	// stale is where the node's address leads for processes with an odd number; nil: where it does for
-	// all others.
+	// stale, if not nil, is the server that the node's address points to for odd-numbered processes.
 	stale atomic.Pointer[memory.Node]
 }
 
-// replicate gives a node its replicas.
-func (w *world) replicate(master *memory.Node) {
+// replicate adds replicas to a node.
+func (w *simulation) replicate(master *memory.Node) {
 	var replicas []*memory.Node
 	for i := range w.replicas {
 		n := w.newNode(slices.Index(w.nodes, master) + 10*(i+1))
@@ -32,8 +32,8 @@ func (w *world) replicate(master *memory.Node) {
 	w.groups[master] = &group{Group: memory.NewGroup(master, replicas...)}
 }
 
-// serversOf returns all servers of a node.
-func (w *world) serversOf(n *memory.Node) []*memory.Node {
+// serversOf returns all of a node's servers.
+func (w *simulation) serversOf(n *memory.Node) []*memory.Node {
 	if g := w.groups[n]; g != nil {
 		return g.Servers
 	}
@@ -41,22 +41,22 @@ func (w *world) serversOf(n *memory.Node) []*memory.Node {
 }
 
 // servers returns the servers of all nodes.
-func (w *world) servers() (all []*memory.Node) {
+func (w *simulation) servers() (all []*memory.Node) {
 	for _, n := range w.nodes {
 		all = append(all, w.serversOf(n)...)
 	}
 	return all
 }
 
-// master returns the server that the address of a node leads to.
-func (w *world) master(n *memory.Node) *memory.Node {
+// master returns the server that a node's address points to.
+func (w *simulation) master(n *memory.Node) *memory.Node {
 	if g := w.groups[n]; g != nil {
 		return g.Addressed()
 	}
 	return n
 }
 
-// reached returns the server that the address of a node leads to for this process.
+// reached returns the server that a node's address points to for this process.
 func (p *process) reached(n *memory.Node) *memory.Node {
 	if g := p.groups[n]; g != nil && p.id%2 == 1 {
 		if stale := g.stale.Load(); stale != nil {
@@ -66,10 +66,10 @@ func (p *process) reached(n *memory.Node) *memory.Node {
 	return p.master(n)
 }
 
-// disturbGroup plays Sentinels that disagree, and a bad network between the servers, until ctx ends.
-// Old masters go on serving, and replicas wander between masters.
-func (w *world) disturbGroup(ctx context.Context, r *rand.Rand, g *group) {
-	for pause(ctx, exponential(r, w.gap)) {
+// disturbGroup simulates disagreeing Sentinels and an unreliable network between the servers, until
+// ctx is canceled. Old masters keep serving clients, and replicas switch between masters.
+func (w *simulation) disturbGroup(ctx context.Context, r *rand.Rand, g *group) {
+	for timing.Sleep(ctx, exponential(r, w.gap)) {
 		w.count(&w.tally.faults)
 		n, masters := pick(r, g.Servers...), g.Masters()
 		note := func(what string) { w.note("%s %s", names([]*memory.Node{n}), what) }
@@ -101,7 +101,7 @@ func (w *world) disturbGroup(ctx context.Context, r *rand.Rand, g *group) {
 
 // split moves half of the replicas and the address to a new master, while some clients stay with the
 // old one. After about a restart wait, the replicas return to the old master.
-func (w *world) split(ctx context.Context, r *rand.Rand, g *group) {
+func (w *simulation) split(ctx context.Context, r *rand.Rand, g *group) {
 	w.settle(g)
 	old := g.Addressed()
 	others := shuffled(r, except(g.Servers, []*memory.Node{old}))
@@ -114,21 +114,21 @@ func (w *world) split(ctx context.Context, r *rand.Rand, g *group) {
 		for _, n := range movers {
 			g.Follow(n, master)
 		}
-		pause(ctx, w.maxTTL+upTo(r, w.maxTTL))
+		timing.Sleep(ctx, w.maxTTL+upTo(r, w.maxTTL))
 		w.note("%s stop following %s", names(movers), names([]*memory.Node{master}))
 	}
 }
 
-func (w *world) promote(g *group, n *memory.Node) {
+func (w *simulation) promote(g *group, n *memory.Node) {
 	if !slices.Contains(g.Masters(), n) {
 		g.Promote(n)
 		w.count(&w.tally.promotions)
-		w.excused() // It may have missed a release.
+		w.excused() // The new master may have missed a release.
 	}
 }
 
-// settle leaves a node with one master, which all replicas follow and all clients reach.
-func (w *world) settle(g *group) {
+// settle restores a node to a single master, which all replicas follow and all clients connect to.
+func (w *simulation) settle(g *group) {
 	master := g.Addressed()
 	w.note("all servers of its node follow %s", names([]*memory.Node{master}))
 	w.promote(g, master)
@@ -136,9 +136,10 @@ func (w *world) settle(g *group) {
 	g.stale.Store(nil)
 }
 
-// endFailovers settles all nodes after a storm. Replicas close their clients' connections, as Sentinel
-// makes them do: a client does not notice by itself that only its subscription is at a demoted master.
-func (w *world) endFailovers() {
+// endFailovers settles all nodes after a storm. Replicas disconnect their clients, as Sentinel makes
+// them do, because a client cannot detect on its own that only its subscription is still connected to
+// a demoted master.
+func (w *simulation) endFailovers() {
 	for _, n := range w.nodes {
 		if g := w.groups[n]; g != nil {
 			w.settle(g)

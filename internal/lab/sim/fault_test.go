@@ -16,24 +16,25 @@ import (
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/protocol"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// disturbNode gives a node one fault after the other until ctx ends, and leaves it healthy.
-func (w *world) disturbNode(ctx context.Context, r *rand.Rand, n *memory.Node) {
-	for pause(ctx, exponential(r, w.gap*time.Duration(1+2*w.replicas))) { // Such nodes have other faults, too.
+// disturbNode injects a series of faults into a node until ctx is canceled, and leaves the node
+// healthy.
+func (w *simulation) disturbNode(ctx context.Context, r *rand.Rand, n *memory.Node) {
+	for timing.Sleep(ctx, exponential(r, w.gap*time.Duration(1+2*w.replicas))) { // Nodes with replicas also get other faults.
 		lasts := 30*time.Millisecond + exponential(r, 600*time.Millisecond)
 		if r.IntN(8) == 0 {
 			lasts = exponential(r, w.maxTTL)
 		}
 		w.count(&w.tally.faults)
-		// In mode Plain, nothing takes back a grant that a node gives late, and a loss of data is
-		// not noticed.
+		// In Plain mode, late grants are never undone and data loss is not detected.
 		note := func(what string) { w.note("%s %s", names([]*memory.Node{n}), what) }
 		end := func() {}
 		begin := func(kind history.ObstacleKind, roundTrip time.Duration, what string) {
 			note(what)
-			// A replica has the number 0, for all nodes: its storm is an upheaval anyway.
+			// A replica maps to node 0, meaning all nodes. Its storm counts as an upheaval anyway.
 			end = w.obstruct(history.Obstacle{Kind: kind, Node: slices.Index(w.nodes, n) + 1, RoundTrip: roundTrip})
 		}
 		switch kind := r.IntN(10); {
@@ -43,48 +44,48 @@ func (w *world) disturbNode(ctx context.Context, r *rand.Rand, n *memory.Node) {
 		case kind <= 2:
 			begin(history.Silent, 0, "is cut off")
 			n.SetFault(memory.Cut)
-			pause(ctx, lasts)
+			timing.Sleep(ctx, lasts)
 		case kind == 3:
 			begin(history.Silent, 0, "loses its replies")
 			n.SetFault(memory.DropReplies)
-			pause(ctx, lasts)
+			timing.Sleep(ctx, lasts)
 		case kind == 4:
 			begin(history.Silent, 0, "opens connections late")
 			dialing := exponential(r, timeout)
 			n.Slow(0, dialing)
 			n.Reset()
-			pause(ctx, lasts)
-			time.AfterFunc(dialing, end) // when the last of these connections is open
+			timing.Sleep(ctx, lasts)
+			time.AfterFunc(dialing, end) // once the last slow dial has completed
 		case w.plain:
 		case kind == 5:
 			begin(history.Silent, 0, "hangs")
 			n.SetFault(memory.Hung)
-			pause(ctx, lasts)
+			timing.Sleep(ctx, lasts)
 		case kind == 6:
 			delay := exponential(r, timeout/2)
 			begin(history.Slow, 2*delay, "is slow")
 			n.Slow(delay, 0)
-			pause(ctx, lasts)
+			timing.Sleep(ctx, lasts)
 			if r.IntN(2) == 0 {
 				end()
 				begin(history.Silent, 0, "closes its connections")
-				n.Reset() // and what is on its way is lost
+				n.Reset() // drops any data in flight
 			}
 		case kind == 7:
 			begin(history.Silent, 0, "stops, and will start with its data")
 			n.SetFault(memory.Cut)
-			pause(ctx, lasts)
+			timing.Sleep(ctx, lasts)
 			n.Restart(false)
 		case kind >= 8 && w.moves && !w.nextVictim(n):
 		case kind == 8 && w.forgets:
 			begin(history.Forgetful, 0, "stops, and will start empty")
 			n.SetFault(memory.Cut)
-			pause(ctx, lasts)
+			timing.Sleep(ctx, lasts)
 			n.Restart(true)
 		case kind == 9 && w.forgets && !w.moves:
 			note("takes a snapshot, and will start with that")
 			n.Snapshot()
-			pause(ctx, lasts)
+			timing.Sleep(ctx, lasts)
 			begin(history.Forgetful, 0, "starts with its snapshot")
 			n.SetFault(memory.Cut)
 			n.RestartFromSnapshot()
@@ -97,19 +98,19 @@ func (w *world) disturbNode(ctx context.Context, r *rand.Rand, n *memory.Node) {
 	}
 }
 
-// nextVictim reports whether a node may lose its data while the list changes: nodes do so one after
-// the other, when the last one has the list again.
-func (w *world) nextVictim(n *memory.Node) bool {
+// nextVictim reports whether a node may lose its data during a membership change. Nodes lose their
+// data one at a time, each only after the previous one has had its configuration restored.
+func (w *simulation) nextVictim(n *memory.Node) bool {
 	last := w.victim.Load()
 	list, _ := last.Get("quorumlock:nodes")
 	return strings.Contains(list, "{") && w.victim.CompareAndSwap(last, n)
 }
 
-// slew makes a node's clock run too fast or too slow by nearly as much as is allowed, until ctx
-// ends. The clock stays within MaxTTL of the others (A6), also after that.
-func (w *world) slew(ctx context.Context, n *memory.Node) {
+// slew makes a node's clock run fast or slow by almost the maximum allowed drift, until ctx is
+// canceled. The clock stays within MaxTTL of the others (A6), even after slew returns.
+func (w *simulation) slew(ctx context.Context, n *memory.Node) {
 	defer n.SetRate(1)
-	for more := true; more; more = pause(ctx, w.maxTTL) {
+	for more := true; more; more = timing.Sleep(ctx, w.maxTTL) {
 		if n.Now().After(time.Now().Add(w.ahead)) {
 			n.SetRate(1 - 0.95*drift)
 		} else {
@@ -118,10 +119,10 @@ func (w *world) slew(ctx context.Context, n *memory.Node) {
 	}
 }
 
-// disturbProcess cuts a process off from some nodes, or holds up what it sends to them, or replaces
-// it by another one, until ctx ends.
-func (w *world) disturbProcess(ctx context.Context, r *rand.Rand, current *atomic.Pointer[process]) {
-	for pause(ctx, exponential(r, 5*time.Second)) {
+// disturbProcess repeatedly cuts a process off from some nodes, delays its requests to them, or
+// replaces it with a new process, until ctx is canceled.
+func (w *simulation) disturbProcess(ctx context.Context, r *rand.Rand, current *atomic.Pointer[process]) {
+	for timing.Sleep(ctx, exponential(r, 5*time.Second)) {
 		w.count(&w.tally.faults)
 		p := current.Load()
 		switch r.IntN(5) {
@@ -130,7 +131,7 @@ func (w *world) disturbProcess(ctx context.Context, r *rand.Rand, current *atomi
 			current.Store(w.open(p.id, p.cfg, r))
 			p.replace()
 			if p.close() != nil {
-				w.excused() // what a node did not hear of expires
+				w.excused() // keys whose release a node missed will expire
 			}
 		case 1:
 			w.note("process %d dies, and its keys will expire", p.id)
@@ -139,7 +140,7 @@ func (w *world) disturbProcess(ctx context.Context, r *rand.Rand, current *atomi
 			p.die()
 			w.excused()
 			defer p.close()
-		case 2: // a name leads to another member for a while
+		case 2: // an address temporarily points to another member
 			if !w.misled {
 				continue
 			}
@@ -147,12 +148,12 @@ func (w *world) disturbProcess(ctx context.Context, r *rand.Rand, current *atomi
 			for _, wrong := range []*memory.Link{link, nil} {
 				p.wrong.Store(wrong)
 				link.Reset()
-				pause(ctx, exponential(r, w.maxTTL))
+				timing.Sleep(ctx, exponential(r, w.maxTTL))
 			}
 		default:
 			fault := memory.Cut
 			if !w.plain && r.IntN(2) == 0 {
-				fault = memory.Hung // as if the process were paused: what it has sent comes late
+				fault = memory.Hung // simulates a paused process, whose requests arrive late
 			}
 			var ends []func()
 			for i, link := range p.links {
@@ -162,7 +163,7 @@ func (w *world) disturbProcess(ctx context.Context, r *rand.Rand, current *atomi
 					link.SetFault(fault)
 				}
 			}
-			pause(ctx, exponential(r, []time.Duration{time.Second, w.maxTTL}[r.IntN(2)]))
+			timing.Sleep(ctx, exponential(r, []time.Duration{time.Second, w.maxTTL}[r.IntN(2)]))
 			for _, link := range p.links {
 				link.SetFault(memory.Healthy)
 			}
@@ -174,8 +175,8 @@ func (w *world) disturbProcess(ctx context.Context, r *rand.Rand, current *atomi
 	}
 }
 
-// die cuts the process off from all nodes for good. Its successor has the same number, so the obstacle
-// lasts only until the process's leases are over.
+// die cuts the process off from all nodes permanently. Its successor has the same ID, so the obstacle
+// lasts only until the process's leases have expired.
 func (p *process) die() {
 	p.dead.Store(true)
 	for _, link := range p.links {
@@ -186,9 +187,9 @@ func (p *process) die() {
 	}
 }
 
-// force ends leases by force, whoever has them and whatever happens to them, until ctx ends. Some
-// nodes may not hear of it.
-func (w *world) force(ctx context.Context, r *rand.Rand) {
+// force repeatedly force-unlocks random keys, regardless of their holders or state, until ctx is
+// canceled. Some nodes may miss the request.
+func (w *simulation) force(ctx context.Context, r *rand.Rand) {
 	clients := make([]*redis.Client, len(w.nodes))
 	for i, n := range w.nodes {
 		dial := n.Connect
@@ -198,7 +199,7 @@ func (w *world) force(ctx context.Context, r *rand.Rand) {
 		clients[i] = redis.NewClient(&redis.Options{Addr: n.Name, Dialer: dial, MaxRetries: -1, DialerRetries: 1, ContextTimeoutEnabled: true})
 		defer clients[i].Close()
 	}
-	for pause(ctx, exponential(r, 50*time.Millisecond)) {
+	for timing.Sleep(ctx, exponential(r, 50*time.Millisecond)) {
 		key := append([]string{node.SlotKey(shared.Semaphore, r.IntN(workload.Slots))}, keys...)[r.IntN(len(keys)+1)]
 		ended := make(map[protocol.Value]int)
 		for _, c := range clients {
@@ -213,46 +214,34 @@ func (w *world) force(ctx context.Context, r *rand.Rand) {
 	}
 }
 
-// excused notes that keys may be left until they expire.
-func (w *world) excused() {
+// excused records that keys may legitimately remain until they expire.
+func (w *simulation) excused() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.excuse = true
-}
-
-// pause sleeps, and reports whether ctx has not ended.
-func pause(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }
 
 func exponential(r *rand.Rand, mean time.Duration) time.Duration {
 	return time.Duration(r.ExpFloat64() * float64(mean))
 }
 
-// changeNodes lets one operator after the other change the list of nodes, until ctx ends (R10).
-// Many of them die in the middle.
-func (w *world) changeNodes(ctx context.Context, r *rand.Rand) {
-	for pause(ctx, exponential(r, w.maxTTL)) {
+// changeNodes runs a series of membership changes until ctx is canceled (R10). Many of them are
+// killed partway through.
+func (w *simulation) changeNodes(ctx context.Context, r *rand.Rand) {
+	for timing.Sleep(ctx, exponential(r, w.maxTTL)) {
 		limited, cancel := context.WithTimeout(ctx, exponential(r, 4*w.maxTTL))
 		_ = w.change(limited, r)
 		cancel()
 	}
 }
 
-// endChange lets an operator change the list once more on healthy nodes, which must succeed,
-// whatever others have left.
-func (w *world) endChange(r *rand.Rand) {
+// endChange runs one more membership change on healthy nodes. It must succeed, whatever state earlier
+// changes left behind.
+func (w *simulation) endChange(r *rand.Rand) {
 	limit := 15 * w.maxTTL
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
-	var errs []error // the last one may only say that the time is over
+	var errs []error // keep them all, since the last may just be a timeout
 	for {
 		err := w.change(ctx, r)
 		if err == nil {
@@ -260,17 +249,17 @@ func (w *world) endChange(r *rand.Rand) {
 		}
 		errs = append(errs, err)
 		w.readList(ctx, r)
-		if !pause(ctx, time.Second) {
+		if !timing.Sleep(ctx, time.Second) {
 			w.broken("no operator could change the nodes within %v: %v", limit, errs[max(0, len(errs)-3):])
 			return
 		}
 	}
 }
 
-// readList asks which servers are the nodes, as redlock nodes does. An operator who is
-// interrupted may complete the change of an earlier one, so failed changes may have replaced the
-// nodes twice. Then all servers from before are refused as another deployment's.
-func (w *world) readList(ctx context.Context, r *rand.Rand) {
+// readList looks up the current nodes, as redlock nodes does. An interrupted operator may complete an
+// earlier operator's change, so failed changes may have replaced the nodes twice. In that case, all
+// the original servers are rejected as belonging to another deployment.
+func (w *simulation) readList(ctx context.Context, r *rand.Rand) {
 	p := w.open(0, redlock.Config{MaxTTL: w.maxTTL, NodeTimeout: timeout}, r)
 	defer p.close()
 	list, err := p.locker.Nodes(ctx)
@@ -284,10 +273,11 @@ func (w *world) readList(ctx context.Context, r *rand.Rand) {
 	})
 }
 
-// change changes the nodes to some others, and perhaps MaxTTL, as redlock nodes set does.
-func (w *world) change(ctx context.Context, r *rand.Rand) error {
+// change switches to a random set of nodes and possibly a different MaxTTL, as redlock nodes set
+// does.
+func (w *simulation) change(ctx context.Context, r *rand.Rand) error {
 	sizes := []int{1, 2, 3, 3, 5}
-	if w.forgets { // one node must not lose its data while the list changes
+	if w.forgets { // a lone node must not lose its data during a change
 		sizes = sizes[2:]
 	}
 	next := make([]*memory.Node, sizes[r.IntN(len(sizes))])
@@ -298,9 +288,9 @@ func (w *world) change(ctx context.Context, r *rand.Rand) error {
 	given, others := w.given, w.without(w.begun)
 	w.mu.Unlock()
 	switch r.IntN(4) {
-	case 0: // the nodes before, also if another operator has died in the middle
+	case 0: // go back to the previous nodes, even if another change was interrupted
 		next = given
-	case 1: // all machines that there were when the storm began are replaced
+	case 1: // replace all the machines that were nodes when the storm began
 		if len(others) >= slices.Min(sizes) {
 			next = others
 		}
@@ -312,7 +302,7 @@ func (w *world) change(ctx context.Context, r *rand.Rand) error {
 	settings := node.Settings{MaxTTL: w.maxTTL / time.Duration(1+r.IntN(2))}
 	operator := w.open(0, redlock.Config{MaxTTL: w.maxTTL, NodeTimeout: timeout}, r)
 	defer operator.close()
-	if r.IntN(2) == 0 { // it dies, and does not unlock
+	if r.IntN(2) == 0 { // the operator's process dies without unlocking
 		defer context.AfterFunc(ctx, operator.die)()
 	}
 	d := inspect.To(operator.options(), operator.cfg, func() (*redlock.Locker, error) { return operator.dial(), nil })
@@ -330,14 +320,14 @@ func (w *world) change(ctx context.Context, r *rand.Rand) error {
 	return err
 }
 
-// without returns all nodes but these.
-func (w *world) without(these []*memory.Node) []*memory.Node {
+// without returns all nodes except the given ones.
+func (w *simulation) without(these []*memory.Node) []*memory.Node {
 	return except(w.nodes, these)
 }
 
-// stopOthers stops the nodes that are none any more, as an operator does after a change, and
-// returns what starts them again.
-func (w *world) stopOthers() (start func()) {
+// stopOthers stops the servers that are no longer nodes, as an operator would after a change. It
+// returns a function that restarts them.
+func (w *simulation) stopOthers() (start func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	others := w.without(w.given)

@@ -11,11 +11,12 @@ import (
 	"github.com/quorumlock/quorumlock/internal/node"
 )
 
-// This file has the faults of a fleet. A shard has one at a time, and each ends with one master that
-// all other servers follow. They stay within the assumptions of docs/safety.md: unless Replicas covers
-// all servers, an old master is dead, or every client's address leads to the new master at once.
+// This file implements a fleet's faults. A shard has one fault at a time, and each fault leaves a
+// single master that all other servers follow. The faults stay within the assumptions of
+// docs/safety.md: unless Replicas covers all servers, either the old master is dead or every client's
+// address switches to the new master immediately.
 
-// disturb makes some faults in a shard, one after the other.
+// disturb injects a series of faults into a shard.
 func (f *fleet) disturb(s *shard) {
 	faults := []func(*shard){f.restartMaster, f.evict, f.evict, f.failDials}
 	if f.replicas > 0 {
@@ -25,7 +26,7 @@ func (f *fleet) disturb(s *shard) {
 	if f.onlyTickets {
 		faults = []func(*shard){f.crash, f.crash, f.partition}
 	}
-	// Three nodes have fewer faults each, or a majority would hardly ever grant.
+	// With three nodes, inject fewer faults per node, or a majority would rarely be available.
 	for range 1 + 3/len(f.shards) {
 		time.Sleep(upTo(s.r, time.Duration(2+len(f.shards))*f.maxTTL))
 		f.count(&f.tally.faults)
@@ -34,15 +35,15 @@ func (f *fleet) disturb(s *shard) {
 	time.Sleep(f.maxTTL)
 }
 
-// replicas returns the servers that follow the master between two faults, in random order.
+// replicas returns the shard's replicas in random order. It is meaningful only between faults.
 func (s *shard) replicas() []*memory.Node {
 	return shuffled(s.r, except(s.Servers, []*memory.Node{s.Addressed()}))
 }
 
-// tell records what happens to some servers.
+// tell records an event that affects the given servers.
 func (f *fleet) tell(what string, servers ...*memory.Node) { f.note("%s %s", names(servers), what) }
 
-// takeOver promotes a replica, and lets the shard's address lead there.
+// takeOver promotes a replica and points the shard's address at it.
 func (f *fleet) takeOver(s *shard, next *memory.Node) {
 	f.tell("is promoted", next)
 	if onlyConfirmer := f.replicas == 1 && f.coverage.hasAlwaysHeld(); !onlyConfirmer {
@@ -55,11 +56,11 @@ func (f *fleet) takeOver(s *shard, next *memory.Node) {
 	s.Move(next)
 	f.promotion.Store(int64(f.now()))
 	f.count(&f.tally.promotions)
-	time.Sleep(upTo(s.r, pick(s.r, f.maxTTL/20, f.maxTTL/4))) // Until Sentinel has told the other replicas, next has none.
+	time.Sleep(upTo(s.r, pick(s.r, f.maxTTL/20, f.maxTTL/4))) // next has no replicas until Sentinel reconfigures the others.
 }
 
-// await returns when a client wakes it, or after a while. A fault just after a grant meets a lease with
-// all its time left.
+// await blocks until a client signals event, or until a timeout. It lets a fault occur right after a
+// grant, when the lease has the most time left.
 func (f *fleet) await(event <-chan struct{}) {
 	select {
 	case <-event:
@@ -67,7 +68,7 @@ func (f *fleet) await(event <-chan struct{}) {
 	}
 }
 
-// fallBehind lets a replica lag until it has missed a grant, which is often the use of a ticket.
+// fallBehind stalls a replica until it has missed a grant, which is often the Resume of a ticket.
 func (f *fleet) fallBehind(s *shard, n *memory.Node) {
 	if f.onlyTickets || s.r.IntN(4) == 0 {
 		f.await(f.detached)
@@ -78,7 +79,7 @@ func (f *fleet) fallBehind(s *shard, n *memory.Node) {
 	time.Sleep(upTo(s.r, pick(s.r, f.maxTTL/50, f.maxTTL/50, f.maxTTL)))
 }
 
-// wake wakes a goroutine that is waiting for the channel, if there is one.
+// wake wakes a goroutine that is waiting on the channel, if there is one.
 func wake(waiter chan<- struct{}) {
 	select {
 	case waiter <- struct{}{}:
@@ -86,8 +87,8 @@ func wake(waiter chan<- struct{}) {
 	}
 }
 
-// follow makes servers follow a master. Sentinel closes the connections of their clients, and the
-// failover of a managed service may not.
+// follow makes servers replicate from master. It disconnects their clients at random, because
+// Sentinel does so but a managed service's failover may not.
 func (f *fleet) follow(s *shard, master *memory.Node, servers ...*memory.Node) {
 	for _, n := range servers {
 		f.tell("follows "+names([]*memory.Node{master}), n)
@@ -99,7 +100,7 @@ func (f *fleet) follow(s *shard, master *memory.Node, servers ...*memory.Node) {
 	s.syncedAt = time.Now().Add(f.syncTime)
 }
 
-// switchOver is SENTINEL FAILOVER: the old master goes on for a while.
+// switchOver simulates SENTINEL FAILOVER, in which the old master keeps serving clients for a while.
 func (f *fleet) switchOver(s *shard) {
 	// Sentinel promotes a replica that it has seen in sync. By then, clients have seen that replica too.
 	time.Sleep(time.Until(s.syncedAt.Add(2 * node.InfoInterval)))
@@ -113,7 +114,7 @@ func (f *fleet) switchOver(s *shard) {
 	f.follow(s, replicas[0], old)
 }
 
-// crash lets the master die, often while the replica that will be promoted lags. The old master
+// crash kills the master, often while the replica that will be promoted is lagging. The old master
 // comes back as a replica.
 func (f *fleet) crash(s *shard) {
 	old, replicas := s.Addressed(), s.replicas()
@@ -140,9 +141,9 @@ func (f *fleet) crash(s *shard) {
 	old.SetFault(memory.Healthy)
 }
 
-// partition promotes a replica while the old master goes on serving the first process. Either side
-// may win in the end, and with two replicas, the other replica may change sides before. Where Replicas
-// does not cover the servers, partition is another kind of failover.
+// partition promotes a replica while the old master keeps serving the first process. Either side may
+// win in the end, and with two replicas, the second replica may switch sides before then. If Replicas
+// does not cover the servers, partition performs a different kind of failover instead.
 func (f *fleet) partition(s *shard) {
 	covered, end := f.coverage.beginTwoMasters()
 	defer end()
@@ -180,7 +181,7 @@ func (f *fleet) partition(s *shard) {
 	f.follow(s, winner, s.replicas()...)
 }
 
-// loseReplicas lets one replica or all of them lag, lose their connections, or restart.
+// loseReplicas makes one or all replicas lag, disconnect or restart.
 func (f *fleet) loseReplicas(s *shard) {
 	lost := s.replicas()[:1+s.r.IntN(f.replicas)]
 	for _, n := range lost {
@@ -192,7 +193,7 @@ func (f *fleet) loseReplicas(s *shard) {
 			f.tell("loses the connection to its master", n)
 			s.Disconnect(n)
 		default:
-			restart(f.world, n, false)
+			restart(f.simulation, n, false)
 		}
 	}
 	wake(f.alert)
@@ -201,7 +202,7 @@ func (f *fleet) loseReplicas(s *shard) {
 }
 
 // restartMaster restarts the master before any Sentinel notices. Only a master without replicas may
-// come back empty, because not all clients have the setting Replicas (A7).
+// come back empty, because not all clients set Replicas (A7).
 func (f *fleet) restartMaster(s *shard) {
 	forget := f.replicas == 0 && s.r.IntN(4) == 0
 	if forget {
@@ -210,24 +211,25 @@ func (f *fleet) restartMaster(s *shard) {
 	if s.r.IntN(3) == 0 {
 		f.failDisk(s, s.Addressed())
 	}
-	restart(f.world, s.Addressed(), forget)
+	restart(f.simulation, s.Addressed(), forget)
 	f.follow(s, s.Addressed(), s.replicas()...)
 }
 
-func restart(w *world, n *memory.Node, forget bool) {
+func restart(w *simulation, n *memory.Node, forget bool) {
 	w.note("%s restarts; empty: %t", names([]*memory.Node{n}), forget)
 	n.SetFault(memory.Cut)
 	n.Restart(forget)
 	n.SetFault(memory.Healthy)
 }
 
-// evict lets the master evict keys that expire. Lack of memory often ends in a restart, which resets
-// the counter of evictions.
+// evict makes the master evict keys that have a TTL. Memory pressure often leads to a restart, which
+// resets the eviction counter.
 func (f *fleet) evict(s *shard) {
 	if !s.evicts {
 		s.allowEvictions()
 		f.tell("get an eviction policy", s.Servers...)
-		// A policy that no client has ever seen would be a node that forgets and does not show it (A3).
+		// Let a client observe the policy first. Otherwise the node could lose data undetectably,
+		// violating A3.
 		f.command(f.newInstance(0, s.r), func(d *inspect.Deployment) { d.Status(context.Background()) })
 		time.Sleep(upTo(s.r, 2*f.maxTTL))
 	}
@@ -254,8 +256,8 @@ func (s *shard) allowEvictions() {
 	}
 }
 
-// failDisk lets a server refuse writes for a while, so that it cannot store a restart wait. The fault
-// ends by itself.
+// failDisk makes a server reject writes for a while, so that it cannot record a restart wait. The
+// fault clears automatically.
 func (f *fleet) failDisk(s *shard, n *memory.Node) {
 	lasts := upTo(s.r, f.maxTTL/2)
 	f.tell(fmt.Sprint("cannot save for ", lasts), n)
@@ -263,8 +265,8 @@ func (f *fleet) failDisk(s *shard, n *memory.Node) {
 	time.AfterFunc(lasts, func() { n.SetDiskFailing(false) })
 }
 
-// failDials breaks the connections of some processes to a shard's address, and lets their next dials
-// be refused or time out. The servers' own addresses still work.
+// failDials breaks some processes' connections to a shard's address, and makes their next dials fail
+// or time out. The servers' own addresses still work.
 func (f *fleet) failDials(s *shard) {
 	var all sync.WaitGroup
 	for _, p := range shuffled(s.r, f.busy)[:1+s.r.IntN(len(f.busy))] {

@@ -18,18 +18,19 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file has what the operator of a fleet does: redlock init, and redlock nodes set --replicas.
+// This file implements the actions of a fleet's operator: redlock init and redlock nodes set
+// --replicas.
 
-// coverage is what the operator knows of the setting Replicas. It keeps the operator and the faults
-// within A7: the setting is not lowered while a node has two masters, and a master is cut off only
-// while the setting covers all servers. It never looks at what the nodes store, so a command that
-// reports success is taken at its word.
+// coverage is the operator's view of the Replicas setting. It keeps the operator and the faults
+// within A7: the setting is never lowered while a node has two masters, and a master is partitioned
+// only while the setting covers all servers. It never inspects the nodes, and trusts any command that
+// reports success.
 type coverage struct {
 	mu         sync.Mutex
-	holds      bool // guarded by mu; the last command has succeeded, with the number of the replicas
-	lapsed     bool // guarded by mu; holds has been false before
+	holds      bool // guarded by mu; the last command succeeded and set Replicas to the actual count
+	lapsed     bool // guarded by mu; holds has been false at some point
 	open       bool // guarded by mu; the last nodes set has not succeeded
-	twoMasters int  // guarded by mu; how many faults have two running masters now
+	twoMasters int  // guarded by mu; number of active faults with two running masters
 }
 
 // beginTwoMasters records that a node has two masters until end is called. It reports whether
@@ -45,7 +46,7 @@ func (c *coverage) beginTwoMasters() (covered bool, end func()) {
 	}
 }
 
-// beginChange records that nodes set begins. It reports false if the command must not run now.
+// beginChange records the start of nodes set. It returns false if the command must not run now.
 func (c *coverage) beginChange(covers bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -76,7 +77,7 @@ func (c *coverage) hasAlwaysHeld() bool {
 	return c.holds && !c.lapsed
 }
 
-// command runs one command of the operator, in a process of its own.
+// command runs one operator command in its own process.
 func (f *fleet) command(p *instance, do func(*inspect.Deployment)) {
 	f.commandAt(p, f.optionsOf(p), do)
 }
@@ -87,8 +88,9 @@ func (f *fleet) commandAt(p *instance, options []*redis.Options, do func(*inspec
 	do(d)
 }
 
-// init is redlock init. In half of the worlds it is given the masters' own addresses, which the list of
-// nodes then keeps. Servers without replicas often get the durable mark, even if they may evict.
+// init runs redlock init. In half of the simulations it is given the masters' own addresses, which
+// the list of nodes then retains. Servers without replicas are often marked durable, even if they may
+// evict keys.
 func (f *fleet) init(r *rand.Rand) {
 	p := f.newInstance(0, r)
 	p.cfg.Replicas = f.initial
@@ -105,7 +107,7 @@ func (f *fleet) init(r *rand.Rand) {
 	f.note("init %s --replicas %d; durable: %t, may evict: %t", options[0].Addr, f.initial, setup.Durable, evicts)
 	f.commandAt(p, options, func(d *inspect.Deployment) {
 		status := d.Init(context.Background(), setup)
-		if setup.Durable && evicts && status.Nodes[0].Error != "" { // It may refuse the mark.
+		if setup.Durable && evicts && status.Nodes[0].Error != "" { // init may reject the durable mark.
 			status = d.Init(context.Background(), members.Setup{})
 		}
 		for _, n := range status.Nodes {
@@ -116,9 +118,9 @@ func (f *fleet) init(r *rand.Rand) {
 	})
 }
 
-// operate changes Replicas a few times, at random or on an alert, and returns the last setting that the
-// operator has asked for. Most commands are interrupted before one of their requests, by
-// Ctrl-C or by the loss of their machine. The next command goes on, or takes the change back.
+// operate changes Replicas a few times, either at random or in response to an alert, and returns the
+// last value requested. Most commands are interrupted before one of their requests, by Ctrl-C or by a
+// machine failure. The next command either completes the change or rolls it back.
 func (f *fleet) operate(ctx context.Context, r *rand.Rand) (setting int) {
 	setting = f.initial
 	mostIdle := pick(r, 3*f.maxTTL, 20*f.maxTTL)
@@ -153,13 +155,13 @@ func (f *fleet) operate(ctx context.Context, r *rand.Rand) (setting int) {
 				interrupt()
 			}
 		}
-		_ = f.setReplicas(command, p, next) // It fails, too, if replicas are missing.
+		_ = f.setReplicas(command, p, next) // It also fails if replicas are missing.
 		interrupt()
 	}
 	return setting
 }
 
-// setReplicas is redlock nodes set --replicas. The operator gives up after ten times MaxTTL.
+// setReplicas runs redlock nodes set --replicas. The operator gives up after ten times MaxTTL.
 func (f *fleet) setReplicas(ctx context.Context, p *instance, replicas int) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*f.maxTTL)
 	defer cancel()

@@ -21,90 +21,90 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file has the worlds of TestFailovers, and their clients. fleet_faults_test.go has what happens
-// to their servers, and fleet_operator_test.go what the operator does meanwhile.
+// This file contains the simulations for TestFailovers, and their clients. The server faults are in
+// fleet_faults_test.go, and the operator's actions are in fleet_operator_test.go.
 
-var failovers = kind{"Failovers", func(t *testing.T, seed uint64) *world {
+var failovers = kind{"Failovers", func(t *testing.T, seed uint64) *simulation {
 	f := newFleet(t, seed)
 	f.run()
-	return f.world
+	return f.simulation
 }}
 
-// The library keeps its promises while masters fail over, evict keys and refuse writes, dials fail,
-// and an operator who is often interrupted changes Replicas.
+// The library's guarantees hold while masters fail over, evict keys and reject writes, dials fail,
+// and a frequently interrupted operator changes Replicas.
 func TestFailovers(t *testing.T) {
-	worlds := 10 // They are cheap, so go test runs more of them than of the other kinds.
+	simulations := 10 // These are cheap, so go test runs more of them than of the other kinds.
 	flag.Visit(func(f *flag.Flag) {
 		if f.Name == "seeds" {
-			worlds = *seeds
+			simulations = *seeds
 		}
 	})
 	var total tally
 	began := time.Now()
-	for s := range uint64(worlds) {
+	for s := range uint64(simulations) {
 		failovers.check(t, *seed+s, &total)
 	}
-	t.Logf("%d worlds from seed %d, %.1f simulated hours in %v: %d locks, %d tickets, %d lost leases, %d faults, %d promotions, %d changes of Replicas, %d promises broken; history %s",
-		worlds, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.longKeys, total.lost, total.faults, total.promotions, total.changes, len(total.problems), total.digest)
+	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d tickets, %d lost leases, %d faults, %d promotions, %d changes of Replicas, %d promises broken; history %s",
+		simulations, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.longKeys, total.lost, total.faults, total.promotions, total.changes, len(total.problems), total.digest)
 	for what, n := range map[string]int{"locks": total.locks, "tickets": total.longKeys, "promotions": total.promotions, "changes": total.changes} {
-		if n == 0 && worlds >= 50 && !t.Failed() {
-			t.Errorf("no %s in %d worlds: the test shows too little", what, worlds)
+		if n == 0 && simulations >= 50 && !t.Failed() {
+			t.Errorf("no %s in %d simulations: the test shows too little", what, simulations)
 		}
 	}
 }
 
-// fleet is a small world of servers as teams run them: with replicas, min-replicas-to-write, an
-// eviction policy or the durable mark. Mistakes with such servers show only if several rare things
-// meet. So a fleet has few clients, which hold two keys nearly all the time, and one fault follows
-// the other. All its servers have the same clock.
+// fleet is a small simulation of servers configured as they are in production: with replicas,
+// min-replicas-to-write, an eviction policy or the durable mark. Bugs in handling such servers appear
+// only when several rare events coincide. A fleet therefore has a few clients that hold two keys
+// almost all the time, and its faults occur back to back. All of its servers share one clock.
 type fleet struct {
-	*world
+	*simulation
 	shards    []*shard
-	busy      []*instance   // the processes that run from the beginning to the end
-	initial   int           // the setting Replicas of redlock init; world.replicas is how many a master has
-	syncTime  time.Duration // of a full sync
+	busy      []*instance   // the processes that run for the whole simulation
+	initial   int           // Replicas as set by redlock init; simulation.replicas is the actual count
+	syncTime  time.Duration // duration of a full sync
 	promotion atomic.Int64  // when a replica was last promoted, as a time.Duration
-	// onlyTickets says that clients only pass tickets on, and that every fault is a failover to a replica
-	// that lags and cannot save. Whoever asks a new master first begins its restart wait, so other
-	// clients would hide a Resume that comes too early.
+	// onlyTickets means that clients only pass tickets along, and that every fault is a failover to a
+	// lagging replica with a failing disk. The first client to contact a new master starts its restart
+	// wait, so other clients would mask a Resume that succeeds too early.
 	onlyTickets bool
-	// lostWrites says that a fault may have taken a confirmed write away, so that a used ticket may
-	// work again.
+	// lostWrites means that a fault may have lost a confirmed write, so a used ticket may work again.
 	lostWrites atomic.Bool
 
 	coverage coverage
-	alert    chan struct{} // wakes the operator, who is waiting, when a master has lost its replicas
-	granted  chan struct{} // wakes a fault that waits for a client to get a lease
-	detached chan struct{} // wakes a fault that waits for a new ticket
+	alert    chan struct{} // wakes the operator when a master loses its replicas
+	granted  chan struct{} // wakes a fault that is waiting for a client to acquire a lease
+	detached chan struct{} // wakes a fault that is waiting for a new ticket
 	tickets  mailbox
 }
 
-// shard is the servers of one node.
+// shard is the set of servers that make up one node.
 type shard struct {
 	*memory.Group
-	addr string // it leads to the master: a name that Sentinels resolve, or an endpoint
-	// stale is where addr leads for the first process; nil: where it does for all others.
+	addr string // points to the master; either a Sentinel name or an endpoint
+	// stale, if not nil, is the server that addr points to for the first process.
 	stale atomic.Pointer[memory.Node]
 
-	// These fields belong to the goroutine that makes the shard's faults.
+	// These fields are owned by the goroutine that injects the shard's faults.
 	r        *rand.Rand
-	syncedAt time.Time // when all replicas are in sync, if nothing more happens
+	syncedAt time.Time // when all replicas will be in sync, barring further faults
 	evicts   bool      // its servers have an eviction policy
 }
 
-// newFleet draws a fleet. Call it inside of a bubble.
+// newFleet generates a random fleet. It must be called inside a synctest bubble.
 func newFleet(t *testing.T, seed uint64) *fleet {
-	f := &fleet{world: &world{t: t, seed: seed, start: time.Now()}}
+	f := &fleet{simulation: &simulation{t: t, seed: seed, start: time.Now()}}
 	f.alert, f.granted, f.detached = make(chan struct{}), make(chan struct{}), make(chan struct{})
 	r := f.random(0)
 	f.maxTTL = pick(r, 2*time.Second, 3*time.Second, 5*time.Second)
 	f.replicas = pick(r, 0, 1, 1, 2, 2, 2)
 	f.initial = pick(r, 0, f.replicas, f.replicas)
 	f.coverage.holds = f.initial == f.replicas
-	// Redis's 5 s are half of the default TTL.
+	// Redis's default sync delay of 5 s is half the default TTL.
 	f.syncTime = pick(r, 0, f.maxTTL/10, f.maxTTL/4, f.maxTTL/4, f.maxTTL/2, f.maxTTL)
 	minReplicas := min(1, r.IntN(f.replicas+1))
 	name := pick(r, "sentinel/node-%d", "node-%d:6379")
@@ -128,13 +128,13 @@ func newFleet(t *testing.T, seed uint64) *fleet {
 	return f
 }
 
-// instance is a process of a fleet.
+// instance is a process in a fleet.
 type instance struct {
 	id     int
 	cfg    redlock.Config
-	link   memory.Link             // of all its connections
-	routes map[*shard]*memory.Link // of its connections by a shard's addr, and not by a server's own address
-	locker *redlock.Locker         // nil for a command of the operator
+	link   memory.Link             // shared by all its connections
+	routes map[*shard]*memory.Link // for connections through a shard's addr rather than a server's own address
+	locker *redlock.Locker         // nil for an operator command
 	// onWrite is called before the process writes to a connection. It may be nil.
 	onWrite func()
 }
@@ -150,7 +150,7 @@ func (f *fleet) newInstance(id int, r *rand.Rand) *instance {
 	return p
 }
 
-// startInstance returns a process that locks, with that setting Replicas.
+// startInstance returns a process with a locker that uses the given Replicas setting.
 func (f *fleet) startInstance(id, replicas int, r *rand.Rand) *instance {
 	p := f.newInstance(id, r)
 	p.cfg.Replicas = replicas
@@ -164,18 +164,18 @@ func (f *fleet) newLocker(p *instance, options []*redis.Options) *redlock.Locker
 	var clients []*redis.Client
 	for _, o := range options {
 		c := redis.NewClient(o)
-		defer c.Close() // The locker takes only its options.
+		defer c.Close() // The locker only copies its options.
 		clients = append(clients, c)
 	}
 	l, err := redlock.New(clients, p.cfg)
 	if err != nil {
-		panic(err) // The settings are the fleet's own.
+		panic(err) // The fleet's settings are always valid.
 	}
 	return l
 }
 
-// optionsOf returns how a process reaches the masters. By their Dialer it also reaches each server
-// at its own address, if the list of nodes has that.
+// optionsOf returns the options with which a process connects to the masters. Their Dialer also
+// accepts each server's own address, in case the list of nodes contains it.
 func (f *fleet) optionsOf(p *instance) (all []*redis.Options) {
 	dial := func(ctx context.Context, network, addr string) (net.Conn, error) {
 		conn, err := f.route(p, addr)(ctx, network, addr)
@@ -184,14 +184,14 @@ func (f *fleet) optionsOf(p *instance) (all []*redis.Options) {
 		}
 		return conn, err
 	}
-	noLookup := maintnotifications.Config{Mode: maintnotifications.ModeDisabled} // or go-redis resolves the host
+	noLookup := maintnotifications.Config{Mode: maintnotifications.ModeDisabled} // stops go-redis from resolving the host
 	for _, s := range f.shards {
 		all = append(all, &redis.Options{Addr: s.addr, Dialer: dial, MaintNotificationsConfig: &noLookup})
 	}
 	return all
 }
 
-// route returns where an address leads now, for a process.
+// route returns a dialer for the server that addr currently points to for process p.
 func (f *fleet) route(p *instance, addr string) memory.Dialer {
 	for _, s := range f.shards {
 		if i := slices.IndexFunc(s.Servers, func(n *memory.Node) bool { return n.Name == addr }); i >= 0 {
@@ -208,7 +208,8 @@ func (f *fleet) route(p *instance, addr string) memory.Dialer {
 	panic("no server is at " + addr)
 }
 
-// run lets clients lock during some faults of each node, and checks that all is well afterwards.
+// run runs the clients while injecting faults into each node, and then checks recovery and the
+// history.
 func (f *fleet) run() {
 	work, stop := context.WithCancel(context.Background())
 	defer stop()
@@ -235,7 +236,7 @@ func (f *fleet) run() {
 	clients.Wait()
 	f.checkRecovery(setting, f.random(50))
 	for _, p := range f.busy {
-		_ = p.locker.Close() // Its error may be about a release from the time of a fault.
+		_ = p.locker.Close() // It may report a release that failed during a fault.
 	}
 	f.tally.simulated = f.now()
 	f.history.Drift = clock.Drift(f.maxTTL)
@@ -249,8 +250,8 @@ func (f *fleet) run() {
 	}
 }
 
-// call makes a call of a process, and records it. A call that waits must not give up, whatever the
-// servers and the operator do.
+// call makes a locking call in a process and records it. A blocking call must not give up early,
+// regardless of what the servers or the operator do.
 func (f *fleet) call(ctx context.Context, p *instance, client int, r *rand.Rand, call workload.Call) error {
 	c := workload.Client{Number: client, Process: p.id, Locker: p.locker, Random: r, Now: f.now, Record: func(a history.Attempt) {
 		f.history.Add(a)
@@ -273,17 +274,18 @@ func (f *fleet) call(ctx context.Context, p *instance, client int, r *rand.Rand,
 	return err
 }
 
-// backOff sleeps before a client's next try, and reports whether ctx goes on. Clients try often just
-// after a promotion, when a lease of the old master may still be valid. Otherwise tries only cost
-// processor time.
+// backOff sleeps before a client's next attempt, and returns false if ctx is canceled. Clients retry
+// frequently just after a promotion, when a lease from the old master may still be valid. At other
+// times, retries only waste CPU time.
 func (f *fleet) backOff(ctx context.Context, r *rand.Rand) bool {
 	if last := time.Duration(f.promotion.Load()); last > 0 && f.now() < last+f.maxTTL {
-		return pause(ctx, upTo(r, f.maxTTL/15))
+		return timing.Sleep(ctx, upTo(r, f.maxTTL/15))
 	}
-	return pause(ctx, upTo(r, f.maxTTL/2))
+	return timing.Sleep(ctx, upTo(r, f.maxTTL/2))
 }
 
-// holdKey lets a process want the key "k", and hold it for long, until ctx ends.
+// holdKey makes a process repeatedly lock the key "k" and hold it for a long time, until ctx is
+// canceled.
 func (f *fleet) holdKey(ctx context.Context, p *instance, r *rand.Rand) {
 	for f.backOff(ctx, r) {
 		limited, cancel := context.WithTimeout(ctx, upTo(r, 3*f.maxTTL))
@@ -295,10 +297,10 @@ func (f *fleet) holdKey(ctx context.Context, p *instance, r *rand.Rand) {
 	}
 }
 
-// visit starts a process now and then that wants the key "k" once, as a cron job does. Such a process
-// knows nothing of earlier masters and lists.
+// visit occasionally starts a process that locks the key "k" once, like a cron job. Such a process
+// has no knowledge of earlier masters or configurations.
 func (f *fleet) visit(ctx context.Context, r *rand.Rand) {
-	for id := 10; pause(ctx, upTo(r, 6*f.maxTTL)); id++ {
+	for id := 10; timing.Sleep(ctx, upTo(r, 6*f.maxTTL)); id++ {
 		p := f.startInstance(id, pick(r, 0, f.initial), r)
 		limited, cancel := context.WithTimeout(ctx, upTo(r, 2*f.maxTTL))
 		_ = f.call(limited, p, id, r, workload.Call{
@@ -310,17 +312,18 @@ func (f *fleet) visit(ctx context.Context, r *rand.Rand) {
 	}
 }
 
-// mailbox is a message queue that delivers the last ticket again and again.
+// mailbox is a message queue that keeps redelivering the latest ticket.
 type mailbox struct {
 	mu     sync.Mutex
 	last   string         // guarded by mu; empty before the first ticket
 	due    time.Time      // guarded by mu; when last is delivered for the first time
 	used   string         // guarded by mu; the last ticket that was resumed
-	worker *redlock.Lease // guarded by mu; the last lease that a worker has had
+	worker *redlock.Lease // guarded by mu; the most recent worker's lease
 }
 
-// passTickets lets a process work on the key "ticket" until ctx ends. It resumes the last ticket, even
-// while another worker holds that ticket's lease, and passes the lock on by a new ticket.
+// passTickets makes a process work on the key "ticket" until ctx is canceled. It resumes the latest
+// ticket, even while another worker holds that ticket's lease, and passes the lock on with a new
+// ticket.
 func (f *fleet) passTickets(ctx context.Context, p *instance, r *rand.Rand) {
 	box := &f.tickets
 	for f.backOff(ctx, r) {
@@ -363,14 +366,15 @@ func (f *fleet) passTickets(ctx context.Context, p *instance, r *rand.Rand) {
 	}
 }
 
-// checkRecovery checks that all processes get locks once the faults are over, and so does a new one
-// with the operator's last setting. With Replicas, these locks must then depend on the replicas.
+// checkRecovery checks that after the faults, all existing processes can lock, as can a new process
+// that uses the operator's last setting. If Replicas is set, it also checks that locking then depends
+// on the replicas.
 func (f *fleet) checkRecovery(setting int, r *rand.Rand) {
 	for _, s := range f.shards {
 		time.Sleep(time.Until(s.syncedAt))
 	}
 	f.note("the faults are over")
-	if f.coverage.isOpen() { // The operator completes the change, or takes it back.
+	if f.coverage.isOpen() { // The operator completes the change or rolls it back.
 		setting = pick(r, setting, f.replicas)
 		if err := f.setReplicas(context.Background(), f.newInstance(0, r), setting); err != nil {
 			f.broken("nodes set completes a change on healthy servers: %v", err)

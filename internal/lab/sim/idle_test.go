@@ -14,13 +14,13 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
 )
 
-// This file has the episodes that compare an idle process after a few leases with the same process
-// after many.
+// This file contains the episodes that compare an idle process after a few leases with the same
+// process after many.
 
-// idleCost is what an idle process uses.
+// idleCost is the resource usage of an idle process.
 type idleCost struct {
-	bytes     uintptr // that its locker refers to
-	allocated uint64  // by the whole world in ten seconds, as a measure of background work
+	bytes     uintptr // memory reachable from its locker
+	allocated uint64  // bytes the simulation allocates in ten seconds, a proxy for background work
 }
 
 // idleAfterLeases checks that leases of all kinds leave nothing behind once their keys have expired.
@@ -45,7 +45,7 @@ func (e *episode) idleAfterLeases() {
 }
 
 // idleAfterTickets checks the cost of unlocked tickets. Their releases stay queued for a node that is
-// away, because it may keep their keys for a day, but they must cause no more work.
+// down, because it may keep their keys for a day, but they must cause no additional work.
 func (e *episode) idleAfterTickets() {
 	e.expectSameWork(e.compareIdle(func(c *workload.Client, key string) {
 		_ = c.Lock(context.Background(), workload.Call{Strategy: workload.Lock, Keys: []string{key}, Release: func(h *workload.Holding) {
@@ -98,12 +98,12 @@ func (e *episode) idle() idleCost {
 	return cost
 }
 
-// heapWalk adds up the memory that a value refers to, and contains the addresses that it has counted.
-// The size of the heap would not do, because the nodes and the history share it. The walk cannot see
-// into closures, channels or timers. No other goroutine may run during it.
+// heapWalk sums the memory reachable from a value, and holds the set of addresses already counted.
+// The total heap size is not usable, because it includes the nodes and the history. The walk cannot
+// look inside closures, channels or timers. No other goroutine may run during the walk.
 type heapWalk map[uintptr]bool
 
-// below returns the bytes that v refers to, without its own size.
+// below returns the number of bytes reachable from v, excluding v itself.
 func (seen heapWalk) below(v reflect.Value) (bytes uintptr) {
 	switch v.Kind() {
 	case reflect.String:
@@ -152,7 +152,9 @@ func (seen heapWalk) belowElements(v reflect.Value) (bytes uintptr) {
 func (seen heapWalk) belowFields(v reflect.Value) (bytes uintptr) {
 	t := v.Type()
 	switch path := t.PkgPath(); {
-	case strings.HasSuffix(path, "/sim"), strings.HasSuffix(path, "/memory"): // The process ends at its sockets.
+	case strings.HasSuffix(path, "/sim"), strings.HasSuffix(path, "/memory"): // Stop at the process's sockets.
+		return 0
+	case t.Name() == "givenClient", strings.HasSuffix(path, "/push"): // These lead to the application's pools.
 		return 0
 	case path == "sync/atomic" && strings.HasPrefix(t.Name(), "Pointer["): // Its first field is a [0]*T.
 		return seen.below(reflect.NewAt(t.Field(0).Type.Elem().Elem(), v.FieldByName("v").UnsafePointer()))

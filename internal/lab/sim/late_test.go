@@ -12,30 +12,31 @@ import (
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
-// lateness holds up some requests of one command of the operator, as a network does that
-// retransmits for minutes. The command gets no reply, and may fail. The requests reach their nodes
-// when the site says so: after the command has been repeated, or after later procedures.
+// lateness delays some of the requests of an operator command, like a network that keeps
+// retransmitting for minutes. The command gets no reply, and may fail. The site decides when the
+// requests reach their nodes, which may be after the command has been retried or after later
+// procedures.
 type lateness struct {
 	site  *site
-	oneIn int // of so many requests, one is late
+	oneIn int // one in this many requests is delayed
 
 	mu sync.Mutex
 	r  *rand.Rand // guarded by mu
 }
 
-// lateRequests are the connections on which a request waits.
+// lateRequests lists the connections that have a delayed request pending.
 type lateRequests struct {
 	mu    sync.Mutex
 	links []*memory.Link
 }
 
-// socket is what go-redis uses of a connection.
+// socket is the part of a connection's interface that go-redis uses.
 type socket interface {
 	net.Conn
 	syscall.Conn
 }
 
-// lateConn is a connection with a link of its own, which hangs from a late request on.
+// lateConn is a connection with its own link, which hangs once a request is delayed.
 type lateConn struct {
 	socket
 	*lateness
@@ -65,8 +66,8 @@ func (c *lateConn) Write(request []byte) (int, error) {
 	return c.socket.Write(request)
 }
 
-// isLate draws whether a request is late. Few of a command's requests name a long key, and these
-// can do most harm, so they are late more often.
+// isLate randomly decides whether to delay a request. Requests for long-lived keys are rare and can
+// do the most harm, so they are delayed more often.
 func (l *lateness) isLate(request []byte) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -76,14 +77,14 @@ func (l *lateness) isLate(request []byte) bool {
 	return l.r.IntN(l.oneIn) == 0
 }
 
-// withLateRequests calls run, and holds up about one in so many requests of its commands.
+// withLateRequests calls run, and delays about one in every oneIn requests from its commands.
 func (s *site) withLateRequests(oneIn int, run func()) {
 	s.lateness = &lateness{site: s, oneIn: oneIn, r: s.fork()}
 	run()
 	s.lateness = nil
 }
 
-// deliverLate lets most of the requests arrive that were held up. The others stay on their way.
+// deliverLate delivers most of the delayed requests. The rest stay in flight.
 func (s *site) deliverLate() {
 	s.late.mu.Lock()
 	links := s.late.links
@@ -100,5 +101,5 @@ func (s *site) deliverLate() {
 		s.count(&s.tally.late)
 		link.SetFault(memory.Healthy)
 	}
-	time.Sleep(time.Millisecond) // until the nodes have carried them out
+	time.Sleep(time.Millisecond) // let the nodes execute them
 }

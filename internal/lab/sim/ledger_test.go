@@ -12,68 +12,69 @@ import (
 	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
-// longKey is a key that nobody extends: that of a ticket, or of a job that has run.
+// longKey is a long-lived key that is not renewed. It belongs to a ticket or a finished job.
 type longKey struct {
 	key   string
 	job   bool
-	until time.Time // it stays for so long
+	until time.Time // the key must exist until this time
 
 	// The ledger's mutex guards the fields below.
 	ticket string
-	spent  []string // earlier tickets of the key, which were used
-	// revived are the tickets for which the nodes that missed their use, or lost their last writes,
-	// have been a majority. Only these may work again.
+	spent  []string // the key's earlier tickets, all of which were used
+	// revived lists the tickets for which a majority of the nodes has missed their use or lost recent
+	// writes. Only these tickets may work again.
 	revived []string
 	copies
-	lost  bool // the servers that keep it taken were no majority at some time, so it need not stay
-	doubt bool // it stays taken, but the ticket need not work: too few nodes could show it
-	used  bool // its last ticket was
+	lost  bool // at some point no majority kept the key locked, so it may disappear
+	doubt bool // the key stays locked, but too few nodes had the ticket for it to be guaranteed to work
+	used  bool // its last ticket has been used
 	busy  bool // a command is using it
-	uses  int  // how often it has been busy
+	uses  int  // number of times it has been busy
 }
 
-// copies are the servers that have a long key for its time. Each set includes the next one.
+// copies lists the servers that store a long-lived key for its full duration. Each set is a superset
+// of the next.
 type copies struct {
-	taken []*memory.Node // nobody else gets the key there
-	works []*memory.Node // the ticket works there: they may have an earlier ticket of the same lock
-	exact []*memory.Node // they have this very ticket, or the end of the job
+	taken []*memory.Node // servers on which nobody else can lock the key
+	works []*memory.Node // servers on which the ticket works, possibly via an earlier ticket
+	exact []*memory.Node // servers that store this exact ticket, or the job's completion note
 }
 
 func (c copies) except(nodes []*memory.Node) copies {
 	return copies{except(c.taken, nodes), except(c.works, nodes), except(c.exact, nodes)}
 }
 
-// ledger knows what is promised for each long key:
+// ledger tracks the guarantees for each long-lived key:
 //
-//   - The key stays taken for its time, unless the nodes that have missed it or lost their data
-//     become a majority before a repair has run.
-//   - A repair gives it to all nodes if a majority shows the very value. Otherwise the repair is in
-//     doubt. It keeps the key taken on nodes in their restart wait and on the next nodes of a change,
-//     and the operator is told the key.
-//   - The ticket works for as long as a majority has it, unless a change of the nodes was in doubt.
-//     Then it still unlocks the key.
-//   - A used ticket works again only if the nodes that missed its use, or lost their last writes,
-//     are a majority. No repair makes them one.
+//   - The key stays locked for its full duration, unless the nodes that missed it or lost their data
+//     become a majority before a repair runs.
+//   - A repair copies the key to all nodes if a majority stores the exact value. Otherwise the value
+//     is in doubt. The repair then keeps the key locked on nodes in their restart wait and on the new
+//     nodes of a membership change, and reports the key to the operator.
+//   - The ticket works as long as a majority stores it, unless a membership change found it in doubt.
+//     In that case it can still unlock the key.
+//   - A used ticket works again only if the nodes that missed its use or lost recent writes form a
+//     majority. A repair never creates such a majority.
 type ledger struct {
 	mu     sync.Mutex
 	keys   []*longKey
-	losses int // how often nodes have lost data
-	// changing is the present list while nodes set replaces it by other nodes. unheard are the servers
-	// that may not have answered that command.
+	losses int // number of data loss events
+	// changing is the current list of nodes while nodes set is replacing it. unheard lists the servers
+	// that may not have replied to that command.
 	changing, unheard []*memory.Node
 }
 
 func isMajority(some, list []*memory.Node) bool { return 2*len(among(list, some)) > len(list) }
 
-// except returns the nodes without the others.
+// except returns the nodes that are not in others.
 func except(nodes, others []*memory.Node) []*memory.Node {
 	return slices.DeleteFunc(slices.Clone(nodes), func(n *memory.Node) bool { return slices.Contains(others, n) })
 }
 
-// among returns the nodes that are among the others.
+// among returns the nodes that are also in others.
 func among(nodes, others []*memory.Node) []*memory.Node { return except(nodes, except(nodes, others)) }
 
-// showing returns those of the servers that have the key, with a value that matches.
+// showing returns the servers that store the key with a matching value.
 func (k *longKey) showing(servers []*memory.Node, matches func(protocol.Value) bool) []*memory.Node {
 	return slices.DeleteFunc(slices.Clone(servers), func(n *memory.Node) bool {
 		value, err := n.Get(k.key)
@@ -83,11 +84,11 @@ func (k *longKey) showing(servers []*memory.Node, matches func(protocol.Value) b
 
 func anyValue(protocol.Value) bool { return true }
 
-// observe returns which of the servers have the key now.
+// observe returns which of the servers currently store the key.
 func (k *longKey) observe(servers []*memory.Node) (c copies) {
 	c.taken = slices.DeleteFunc(k.showing(servers, anyValue), func(n *memory.Node) bool { return n.TTL(k.key) < time.Until(k.until) })
 	if k.job {
-		// The note of a repair in doubt keeps the key taken, but is no copy of the job's end.
+		// An in-doubt note keeps the key locked, but is not a copy of the job's completion note.
 		c.works, c.exact = c.taken, k.showing(c.taken, func(v protocol.Value) bool { return v.Over() && !v.DoubtNote() })
 		return c
 	}
@@ -96,15 +97,15 @@ func (k *longKey) observe(servers []*memory.Node) (c copies) {
 	return c
 }
 
-// ticketHas reports whether the JSON of a ticket has a value after a prefix. A ticket works wherever
-// a node has one of the values that it names; its own one follows "o".
+// ticketHas reports whether a ticket's JSON contains v after the given prefix. A ticket works on any
+// node that stores one of the values it lists. The ticket's own value is in the "o" field.
 func ticketHas(ticket, prefix string, v protocol.Value) bool {
 	text, _ := base64.RawURLEncoding.DecodeString(ticket)
 	return strings.Contains(string(text), prefix+strings.TrimPrefix(string(v), protocol.TicketPrefix))
 }
 
-// writing is called before a key is written. It returns what notes on which servers the key is
-// then.
+// writing must be called before a key is written. It returns a function to call afterwards, which
+// records the servers that store the key.
 func (l *ledger) writing() (written func(k *longKey, servers, list []*memory.Node)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -124,19 +125,20 @@ func (l *ledger) writing() (written func(k *longKey, servers, list []*memory.Nod
 	}
 }
 
-// reviewLoss takes back the promises for which too few nodes are left after a loss of data.
+// reviewLoss withdraws the guarantees that too few nodes can uphold after a data loss.
 func (k *longKey) reviewLoss(list []*memory.Node) {
 	k.lost = k.lost || !isMajority(k.taken, list)
 	k.doubt = k.doubt || !isMajority(k.works, list)
 }
 
-// keyState is a key, and a copy of it from an earlier time.
+// keyState is a key together with an earlier snapshot of its state.
 type keyState struct {
 	now  *longKey
 	then longKey
 }
 
-// untouched reports whether no command has used the key since. The ledger's mutex must be held.
+// untouched reports whether no command has used the key since the snapshot. The ledger's mutex must
+// be held.
 func (s keyState) untouched() bool { return !s.then.busy && s.now.uses == s.then.uses }
 
 func (l *ledger) states() []keyState {
@@ -152,8 +154,8 @@ func (l *ledger) statesLocked() (all []keyState) {
 	return all
 }
 
-// beginChange notes that nodes set begins, while some servers are stopped. Without next nodes, the
-// present ones stay.
+// beginChange records the start of nodes set, while the given servers are stopped. If next is nil,
+// the nodes do not change.
 func (l *ledger) beginChange(present, next, stopped []*memory.Node) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -166,7 +168,7 @@ func (l *ledger) beginChange(present, next, stopped []*memory.Node) {
 
 func (l *ledger) endChange() { l.update(func() { l.changing, l.unheard = nil, nil }) }
 
-// unreachable notes that the operator's command gets no answer from a server.
+// unreachable records that a server did not reply to the operator's command.
 func (l *ledger) unreachable(n *memory.Node) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -176,15 +178,16 @@ func (l *ledger) unreachable(n *memory.Node) {
 	}
 }
 
-// reviewChangeLocked notes the tickets that a change under way may find in doubt.
+// reviewChangeLocked marks the tickets that a membership change in progress may find in doubt.
 func (l *ledger) reviewChangeLocked() {
 	for _, k := range l.keys {
 		k.doubt = k.doubt || (l.changing != nil && !isMajority(except(k.exact, l.unheard), l.changing))
 	}
 }
 
-// repaired notes that doctor or nodes set has succeeded, which began with these states and the
-// present nodes. The next nodes must all have the keys that a majority has shown to it.
+// repaired records that doctor or nodes set has succeeded. before and present are the key states and
+// the nodes when it started. Every key that it saw on a majority must now be on all of the next
+// nodes.
 func (l *ledger) repaired(before []keyState, present, next []*memory.Node) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -193,7 +196,7 @@ func (l *ledger) repaired(before []keyState, present, next []*memory.Node) {
 	}
 	for _, s := range before {
 		held := s.then.stays() && isMajority(except(s.then.exact, l.unheard), present)
-		// A key that expires within a restart wait needs no more than a majority.
+		// A key that expires within a restart wait only needs to be on a majority.
 		long := time.Until(s.then.until) > restartWait(slices.Max(maxTTLs))
 		if held && long && s.untouched() {
 			s.now.copies = copies{next, next, next}
@@ -201,8 +204,8 @@ func (l *ledger) repaired(before []keyState, present, next []*memory.Node) {
 	}
 }
 
-// restarted notes that some nodes of the list have started again with older data, or with none. It
-// returns the keys that have lost their majority by that, and that a node still has.
+// restarted records that some nodes in list have restarted with older data or none. It returns the
+// keys that lost their majority as a result but still exist on some node.
 func (l *ledger) restarted(nodes, list []*memory.Node) (endangered []keyState) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -214,7 +217,7 @@ func (l *ledger) restarted(nodes, list []*memory.Node) (endangered []keyState) {
 		k := s.now
 		gone := k.copies.except(nodes)
 		k.copies = gone
-		if !k.busy { // otherwise a write may be under way
+		if !k.busy { // otherwise a write may be in progress
 			kept := k.observe(nodes)
 			k.copies = copies{slices.Concat(gone.taken, kept.taken), slices.Concat(gone.works, kept.works), slices.Concat(gone.exact, kept.exact)}
 		}
@@ -227,14 +230,15 @@ func (l *ledger) restarted(nodes, list []*memory.Node) (endangered []keyState) {
 	return endangered
 }
 
-// reviewRevival notes the tickets that work on a majority, now that some nodes have older data.
+// reviewRevival records the used tickets that work on a majority again now that some nodes have older
+// data.
 func (k *longKey) reviewRevival(restarted, list []*memory.Node) {
 	tickets := k.spent
-	if k.busy { // The command may have used the present ticket, and not have said so yet.
+	if k.busy { // The command may have used the current ticket without recording it yet.
 		tickets = append(slices.Clone(tickets), k.ticket)
 	}
 	for _, ticket := range tickets {
-		// A Resume that is under way has its own owner on the nodes, and may put the ticket back.
+		// A Resume in progress has its own owner on the nodes, and may restore the ticket.
 		stale := k.showing(list, func(v protocol.Value) bool { return ticketHas(ticket, "", v) || (k.busy && v.OwnerID() != "") })
 		if isMajority(stale, list) && len(among(stale, restarted)) > 0 {
 			k.revived = append(k.revived, ticket)
@@ -242,7 +246,8 @@ func (k *longKey) reviewRevival(restarted, list []*memory.Node) {
 	}
 }
 
-// rescued notes that doctor has run in the restart wait that endangers these keys. They stay taken.
+// rescued records that doctor ran during the restart wait that endangered these keys, so they must
+// stay locked.
 func (l *ledger) rescued(endangered []keyState, list []*memory.Node) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -253,7 +258,7 @@ func (l *ledger) rescued(endangered []keyState, list []*memory.Node) {
 	}
 }
 
-// take returns the keys that no command is using, and what gives them back.
+// take marks up to most idle keys as busy. It returns them, along with a function that releases them.
 func (l *ledger) take(most int, r *rand.Rand) (keys []*longKey, done func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -272,7 +277,7 @@ func (l *ledger) take(most int, r *rand.Rand) (keys []*longKey, done func()) {
 	}
 }
 
-// state returns a copy of the key.
+// state returns a snapshot of the key's state.
 func (l *ledger) state(k *longKey) longKey {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -285,5 +290,5 @@ func (l *ledger) update(change func()) {
 	change()
 }
 
-// stays reports whether the key must be on the nodes now.
+// stays reports whether the key is currently guaranteed to exist on the nodes.
 func (k longKey) stays() bool { return !k.lost && !k.used && time.Now().Before(k.until) }

@@ -12,22 +12,24 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/protocol"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file makes and uses the long keys of a site, and holds them to what the [ledger] promises.
+// This file creates and uses a site's long-lived keys, and checks them against the guarantees in the
+// [ledger].
 
-// The prefixes of long keys.
+// Prefixes for long-lived keys.
 const (
 	ticketKeys = "ticket/"
 	jobKeys    = "job/"
 )
 
-// useLongKeys makes tickets, runs jobs and uses both, whatever the operator does, until ctx ends.
-// It does each in a process that goes on running, or in one that ends as a command does. A command
-// may not reach one node, which then misses what it writes.
+// useLongKeys creates tickets, runs jobs, and uses both, concurrently with the operator, until ctx is
+// canceled. Each action runs either in a long-running process or in one that exits afterwards, like a
+// command. A command may be cut off from one node, which then misses its writes.
 func (s *site) useLongKeys(ctx context.Context, r *rand.Rand) {
-	for i := 0; pause(ctx, exponential(r, time.Duration(s.leastTTL.Load()))); i++ {
+	for i := 0; timing.Sleep(ctx, exponential(r, time.Duration(s.leastTTL.Load()))); i++ {
 		p := pick(r, s.processes...).Load()
 		command := r.IntN(2) == 0
 		if command {
@@ -55,7 +57,7 @@ func (s *site) useLongKeys(ctx context.Context, r *rand.Rand) {
 	}
 }
 
-// makeTicket locks a key, calls locked, and makes a ticket.
+// makeTicket locks a key, calls locked, and detaches the lease into a ticket.
 func (s *site) makeTicket(p *process, key string, lasts time.Duration, locked func()) {
 	written := s.ledger.writing()
 	lease, err := p.locker.TryLock(context.Background(), key)
@@ -74,10 +76,10 @@ func (s *site) makeTicket(p *process, key string, lasts time.Duration, locked fu
 
 func (s *site) runJob(p *process, key string, atLeast, takes time.Duration) {
 	written := s.ledger.writing()
-	p.hasTickets.Store(true) // Close treats the key of a long job as it does a ticket.
+	p.hasTickets.Store(true) // Close treats a long job's key like a ticket.
 	k := &longKey{key: key, job: true, until: time.Now().Add(atLeast)}
 	err := p.locker.Once(context.Background(), key, atLeast, func(ctx context.Context) error {
-		pause(ctx, takes)
+		timing.Sleep(ctx, takes)
 		return nil
 	})
 	if err == nil {
@@ -87,7 +89,7 @@ func (s *site) runJob(p *process, key string, atLeast, takes time.Duration) {
 	}
 }
 
-// settle tries all long keys, while the nodes are healthy.
+// settle checks all long-lived keys. The nodes must be healthy.
 func (s *site) settle(r *rand.Rand) {
 	p := s.launch(0, r)
 	defer p.close()
@@ -98,8 +100,8 @@ func (s *site) settle(r *rand.Rand) {
 	}
 }
 
-// try checks that nobody gets a long key, and that its ticket works exactly once. Unless the nodes
-// are healthy, calls may fail.
+// try checks that nobody can lock a long-lived key, and that its ticket works exactly once. Calls are
+// allowed to fail unless healthy is true.
 func (s *site) try(p *process, k *longKey, r *rand.Rand, healthy bool) {
 	ctx := context.Background()
 	lease, err := p.locker.TryLock(ctx, k.key)
@@ -119,7 +121,7 @@ func (s *site) try(p *process, k *longKey, r *rand.Rand, healthy bool) {
 			if !slices.Contains(s.ledger.state(k).revived, spent) {
 				s.broken("a used ticket never works again: %v got %s", p, k.key)
 			}
-			s.ledger.update(func() { k.lost = true }) // its holder unlocks the key
+			s.ledger.update(func() { k.lost = true }) // the key is unlocked below
 		}
 		_ = lease.Unlock(ctx)
 	}
@@ -141,8 +143,8 @@ func (s *site) try(p *process, k *longKey, r *rand.Rand, healthy bool) {
 	}
 }
 
-// unlockInDoubt checks that a ticket which cannot be resumed any more still frees its key, on
-// healthy nodes.
+// unlockInDoubt checks that a ticket that can no longer be resumed still unlocks its key. The nodes
+// must be healthy.
 func (s *site) unlockInDoubt(p *process, k *longKey) {
 	ctx, cancel := context.WithTimeout(context.Background(), slack)
 	defer cancel()
@@ -158,7 +160,7 @@ func (s *site) unlockInDoubt(p *process, k *longKey) {
 // unlocked is what useTicket returns for UnlockTicket.
 const unlocked = "unlocked"
 
-// useTicket does one of the things that the holder of a ticket can do, and notes what follows.
+// useTicket performs a random operation on a ticket, and records the result in the ledger.
 func (s *site) useTicket(p *process, k *longKey, r *rand.Rand) (what string, err error) {
 	ctx := context.Background()
 	written := s.ledger.writing()
@@ -203,8 +205,8 @@ func (s *site) useTicket(p *process, k *longKey, r *rand.Rand) (what string, err
 	return unlocked, err
 }
 
-// audit looks at the nodes between two commands of the operator, and checks that they have the
-// long keys that they must have. A client would notice a missing copy only after a further fault.
+// audit inspects the nodes between operator commands, and checks that they store all required
+// long-lived keys. A client would notice a missing copy only after another fault.
 func (s *site) audit() {
 	for _, state := range s.ledger.states() {
 		k := state.then
@@ -218,8 +220,8 @@ func (s *site) audit() {
 	}
 }
 
-// checkTold checks that the operator's command has named each key that a repair keeps taken in
-// place of its ticket. The command began with these states.
+// checkTold checks that the operator's command reported every key that a repair keeps locked in place
+// of its ticket. before holds the key states when the command started.
 func (s *site) checkTold(before []keyState, told string) {
 	for _, state := range before {
 		k := s.ledger.state(state.now)

@@ -1,6 +1,6 @@
 package sim
 
-// lockMutants are mistakes in rounds, fences, waiting and readers.
+// lockMutants are bugs in rounds, fencing tokens, waiting and readers.
 var lockMutants = []mutant{
 	{"majority of N/2", "", "quorum/quorum.go",
 		"func (r Rule) Won(yes Set) bool {\n",
@@ -111,7 +111,7 @@ var lockMutants = []mutant{
 	{"rounds while no majority grants locks", "redlock TestNoRoundsWithoutAMajority", "redlock/limiter.go",
 		"\tl.outage = nil\n", "\tl.outage = nil\n\tif MUTANT {\n\t\tl.limit = max(l.limit, 64)\n\t}\n"},
 	{"a waiting process that does not look again", "redlock TestWaitWithoutNotification", "internal/protocol/wait.go",
-		"w.recheckAt = at + interval -", "if MUTANT {\n\t\tinterval = time.Hour\n\t}\n\tw.recheckAt = at + interval -"},
+		"w.fallbackAt = at + interval -", "if MUTANT {\n\t\tinterval = time.Hour\n\t}\n\tw.fallbackAt = at + interval -"},
 	{"a node whose clock is ahead grants", "redlock TestNodeClockWasAhead", "internal/node/lua/grants.lua",
 		"elseif proposal > 1 and now_ticks > proposal + max_ahead then", "elseif false then"},
 	{"all slots looked at for each refusal", "redlock TestRefusalsOfFullSemaphore", "internal/node/lua/slots.lua",

@@ -1,6 +1,6 @@
 package sim
 
-// nodesMutants are mistakes in the restart wait and the list of nodes.
+// nodesMutants are bugs in the restart wait and the list of nodes.
 var nodesMutants = []mutant{
 	{"no wait after a loss of data", "", "internal/node/lua/info.lua",
 		"return now + ttl * wait_per_ms + wait_least", "return now"},
@@ -30,7 +30,7 @@ var nodesMutants = []mutant{
 		":= m.Conf != nil && o.askedAt.Mono() <", ":= !MUTANT && m.Conf != nil && o.askedAt.Mono() <"},
 	{"dropped transactions not noticed", "internal/inspect TestDurableNodesThatForget", "internal/node/lua/causes.lua",
 		"local void = server.dropped", "local void = false"},
-	{"a durable node believed before the others are heard", "internal/inspect TestDurableNodesThatForget", "internal/members/peer.go",
+	{"a durable node believed before the others are heard", "internal/inspect TestDurableNodesThatForget", "internal/members/adapter.go",
 		"&& info.Run != p.refreshedFor {", "&& info.Run != p.refreshedFor && !MUTANT {"},
 	{"nodes vote as soon as they are set up", "internal/inspect TestBootstrappingNodesHaveNoVote", "internal/members/decide.go",
 		"\tcase i.isBootstrapping():", "\tcase i.isBootstrapping() && !MUTANT:"},
@@ -40,7 +40,7 @@ var nodesMutants = []mutant{
 		"redis.call('SET', key, forced, 'PX', string.format('%.0f', math.min(left + 1, longest * wait_per_ms / 1000)))", "redis.call('DEL', KEYS[1])"},
 	{"the next list without a wait", "internal/inspect TestChangeWaitsForOldClients", "internal/inspect/change.go",
 		"\t\tif w.left == 0 {\n", "\t\tif MUTANT {\n\t\t\treturn nil\n\t\t}\n\t\tif w.left == 0 {\n"},
-	{"random worlds: a change deletes old keys without comparing them", byProcedures, "internal/inspect/prepare.go",
+	{"random simulations: a change deletes old keys without comparing them", byProcedures, "internal/inspect/prepare.go",
 		"\t\t// If the request arrives when the server has become a node,", `		if MUTANT && len(values) > 0 {
 			var keys []string
 			for key := range values {
@@ -52,6 +52,6 @@ var nodesMutants = []mutant{
 			continue
 		}
 		// If the request arrives when the server has become a node,`},
-	{"random worlds: a restart wait that a longer MaxTTL does not lengthen", byProcedures, "internal/node/lua/info.lua",
+	{"random simulations: a restart wait that a longer MaxTTL does not lengthen", byProcedures, "internal/node/lua/info.lua",
 		"  if client.max_ttl > stored.longest then\n", "  if client.max_ttl > stored.longest and not has_list then\n"},
 }

@@ -2,10 +2,10 @@ package sim
 
 import "slices"
 
-// inFleets ends the name under which a mutant is searched for a second time, by [inRandomFleets].
-const inFleets = " (random worlds)"
+// inFleets is the name suffix of a mutant that [inRandomFleets] tests a second time.
+const inFleets = " (random simulations)"
 
-// inRandomFleets returns the mutants that the random worlds of TestFailovers must find as well as the
+// inRandomFleets returns the mutants that the random simulations of TestFailovers must find as well as the
 // test that was written for them.
 func inRandomFleets() (again []mutant) {
 	for _, name := range []string{
@@ -21,7 +21,7 @@ func inRandomFleets() (again []mutant) {
 	return again
 }
 
-// replicasMutants are mistakes in nodes with replicas.
+// replicasMutants are bugs in the handling of nodes with replicas.
 var replicasMutants = []mutant{
 	{"replicas: no WAIT", "redlock TestGrantsNeedAMajorityOfServers", "internal/node/confirm.go",
 		"have < Confirmers(t.status.Replicas) {", "have < Confirmers(t.status.Replicas) && !MUTANT {"},
@@ -79,9 +79,9 @@ var replicasMutants = []mutant{
 	{"replicas: a replica in a full sync is taken for one that has stayed", "redlock TestUncountedReplicaHasNotStayed", "internal/node/lua/causes.lua",
 		"math.max(new_links, server.syncing)", "new_links"},
 	{"replicas: no backoff in the search for a master", "redlock TestSearchForAMasterBacksOff", "internal/node/failover.go",
-		"if now < s.next &&", "if !MUTANT && now < s.next &&"},
-	{"replicas in random worlds: no WAIT", "", "internal/members/decide.go",
+		"; wait > 0 {", "; wait > 0 && !MUTANT {"},
+	{"replicas in random simulations: no WAIT", "", "internal/members/decide.go",
 		"\thasReplicas := ", "\tif MUTANT {\n\t\to.info.Settings.Replicas = 0\n\t}\n\thasReplicas := "},
-	{"replicas in random worlds: no wait when a replica returns", "", "internal/node/lua/causes.lua",
+	{"replicas in random simulations: no wait when a replica returns", "", "internal/node/lua/causes.lua",
 		"return stored.replicas > 1 and", "return false and"},
 }

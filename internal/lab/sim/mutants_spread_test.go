@@ -1,14 +1,14 @@
 package sim
 
-// bySpreadWorlds is the test of mutants that the random worlds of package spread find.
-const bySpreadWorlds = "internal/spread TestRandomWorlds"
+// bySpreadSimulation is the test of mutants that the random simulations of package spread find.
+const bySpreadSimulation = "internal/spread TestRandomSimulation"
 
-// spreadMutants are mistakes in Spread.
+// spreadMutants are bugs in Spread.
 var spreadMutants = []mutant{
 	{"a key handed over before its function has returned", "redlock TestSpread", "internal/spread/task.go",
 		"\tctx := lease.Context(t.ctx)\n", "\tctx := lease.Context(t.ctx)\n\tif MUTANT {\n\t\tcontext.AfterFunc(ctx, lease.Release)\n\t}\n"},
 	{"a lost key released before its function has returned", "redlock TestSpreadLostLease", "redlock/spread.go",
-		"\tw.quiet = true\n", "\tw.quiet = true\n\tif MUTANT {\n\t\tw.ending = deleteKeys\n\t}\n"},
+		"\tw.quiet, w.maxWait = true, 0\n", "\tw.quiet, w.maxWait = true, 0\n\tif MUTANT {\n\t\tw.ending = deleteKeys\n\t}\n"},
 	{"a key given up before anybody waits", "redlock TestSpread", "internal/spread/pool.go",
 		"\tcase !listed || (claim", "\tcase !listed || MUTANT && !p.keepsLocked(t) || (claim"},
 	{"a participant that acts on its first view", "redlock TestSpread", "internal/spread/participant.go",
@@ -31,13 +31,13 @@ var spreadMutants = []mutant{
 		"onProbation || f.count >= refuseAfter {", "onProbation || f.count >= refuseAfter && !MUTANT {"},
 	{"a list that shrinks believed at once", "redlock TestSpreaderListShrinks", "internal/spread/list.go",
 		"if !suspected {", "if !suspected && !MUTANT {"},
-	{"a stuck key that is not listed hides an orphan", bySpreadWorlds, "internal/spread/orphans.go",
+	{"a stuck key that is not listed hides an orphan", bySpreadSimulation, "internal/spread/orphans.go",
 		"\to.interval.Store(int64(interval))\n",
 		"\tfor _, p := range participants {\n\t\towned += p.Unlisted\n\t}\n" +
 			"\tif MUTANT && !listsDiffer && owned >= len(list.keys) {\n\t\tinterval = 0\n\t}\n\to.interval.Store(int64(interval))\n"},
-	{"the counts of a released participant believed", bySpreadWorlds, "internal/spread/orphans.go",
+	{"the counts of a released participant believed", bySpreadSimulation, "internal/spread/orphans.go",
 		"\tcase someFull:\n", "\tcase someFull && !MUTANT:\n"},
-	{"a refused key kept until somebody waits", bySpreadWorlds, "internal/spread/assign/claims.go",
+	{"a refused key kept until somebody waits", bySpreadSimulation, "internal/spread/assign/claims.go",
 		"\t\tswitch {\n\t\tcase refused &&",
 		"\t\tswitch {\n\t\tcase MUTANT && refused && owner != self && owner != noOwner:\n\t\t\tclaims[key] = Yield\n\t\tcase refused &&"},
 	{"a participant waits for a key that it refuses", "internal/spread/assign TestRefusedKeyGoesWhereThereIsRoom", "internal/spread/assign/claims.go",

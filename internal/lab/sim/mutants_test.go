@@ -17,42 +17,42 @@ import (
 
 var mutate = flag.String("mutants", "", "break the library on purpose, in each way whose name contains this, or in \"all\"")
 
-// mutant is one mistake in the library, which a test must find.
+// mutant is a deliberate bug in the library, which a test must catch.
 type mutant struct {
 	name string
-	test string // package and test that find it; empty: the worlds of TestSim
+	test string // package and test that find it; empty: the simulations of TestSim
 	file string
-	old  string // what stands once in the file
-	// new stands there instead. In Go, MUTANT is true when this mutant is switched on: all of them
-	// are built into one binary.
+	old  string // must occur exactly once in the file
+	// new replaces old. In Go code, MUTANT is true when this mutant is enabled, because all mutants are
+	// compiled into one binary.
 	new string
 }
 
-// byProcedures is the test of mutants that the random worlds of TestProcedures find.
+// byProcedures is the test of mutants that the random simulations of TestProcedures find.
 const byProcedures = "internal/lab/sim TestProcedures"
 
 var mutants = slices.Concat(lockMutants, holdersMutants, nodesMutants, replicasMutants, failoverMutants, spreadMutants)
 
-// Every mutant is found: by the test that it names, or by the simulator.
+// Every mutant is caught, either by the test that it names or by the simulator.
 func TestMutants(t *testing.T) {
 	overlay := breakSources(t)
 	if *mutate == "" {
-		if !testing.Short() { // After each edit, this would compile the library a second time.
+		if !testing.Short() { // This would compile the library a second time after every edit.
 			build(t, overlay, "redlock")
 		}
 		t.Skip("every mutant fits the sources; to run them takes minutes: -mutants all")
 	}
-	for _, m := range slices.Concat(mutants, inRandomFleets(), inSmallWorlds()) {
+	for _, m := range slices.Concat(mutants, inRandomFleets(), inSmallSimulations()) {
 		if *mutate != "all" && !slices.ContainsFunc(strings.Split(*mutate, ","), func(part string) bool { return strings.Contains(m.name, part) }) {
 			continue
 		}
 		t.Run(m.name, func(t *testing.T) {
-			const worlds = 400 // most mistakes show in the first ones
+			const simulations = 400 // most bugs show up in the first few
 			folder, test, _ := strings.Cut(cmp.Or(m.test, "internal/lab/sim TestSim"), " ")
 			args := []string{"-test.timeout", "10m", "-test.failfast", "-test.run", "^" + test + "$"}
 			if folder == "internal/lab/sim" {
-				args = append(args, "-seed", fmt.Sprint(*seed), "-seeds", fmt.Sprint(worlds))
-			} else { // Goroutines that run at the same moment have no order: a test may need a few runs.
+				args = append(args, "-seed", fmt.Sprint(*seed), "-seeds", fmt.Sprint(simulations))
+			} else { // Goroutine scheduling is not deterministic here, so a test may need several runs.
 				args = append(args, "-test.count", "10")
 			}
 			run := exec.CommandContext(t.Context(), build(t, overlay, folder), args...)
@@ -76,8 +76,8 @@ func TestMutants(t *testing.T) {
 	}
 }
 
-// breakSources writes the library's files with all mutants, switched off, and returns what -overlay
-// takes.
+// breakSources writes copies of the library's files that contain all mutants, disabled, and returns the
+// value for -overlay.
 func breakSources(t *testing.T) (overlay string) {
 	root, err := filepath.Abs("../../..")
 	if err != nil {
@@ -95,7 +95,7 @@ func breakSources(t *testing.T) (overlay string) {
 			sources[file] = string(text)
 		}
 		if n := strings.Count(sources[file], old); n != 1 {
-			t.Fatalf("%q stands %d times in %s, want once", old, n, file)
+			t.Errorf("%q appears %d times in %s, want once", old, n, file)
 		}
 		if filepath.Ext(file) == ".go" {
 			sources[file] = strings.Replace(sources[file], old, new, 1)
@@ -103,7 +103,7 @@ func breakSources(t *testing.T) (overlay string) {
 			sources[filepath.Join(folder, "mutant.go")] = "package " + filepath.Base(folder) + "\n\nimport \"os\"\n\nvar mutant = os.Getenv(\"MUTANT\")\n"
 		}
 	}
-	scripts := make(map[string]string) // by folder: the code that breaks its scripts when they are loaded
+	scripts := make(map[string]string) // by directory, the code that mutates its scripts when they are loaded
 	for _, m := range mutants {
 		breaks(m.file, m.old, strings.ReplaceAll(m.new, "MUTANT", fmt.Sprintf("(mutant == %q)", m.name)))
 		if filepath.Ext(m.file) == ".lua" {
@@ -137,7 +137,7 @@ func breakSources(t *testing.T) (overlay string) {
 	return overlay
 }
 
-// build compiles the tests of the package in folder over the broken library, once.
+// build compiles the tests in folder against the mutated library. It builds each package only once.
 func build(t *testing.T, overlay, folder string) string {
 	binary := filepath.Join(filepath.Dir(overlay), strings.ReplaceAll(folder, "/", "-")+".test")
 	if _, err := os.Stat(binary); err == nil {
@@ -156,7 +156,7 @@ func build(t *testing.T, overlay, folder string) string {
 }
 
 // withReplay returns the flags for a build with the overlay, and with that of package replay where
-// it can be used. Then the same world finds a mutant each time.
+// it can be used. Then the same simulation finds a mutant each time.
 func withReplay(t *testing.T, overlay string) (flags []string) {
 	replay := exec.CommandContext(t.Context(), "go", "run", "./internal/lab/sim/replay", "-base", overlay, filepath.Join(filepath.Dir(overlay), "replay"))
 	replay.Dir, replay.Stderr = "../../..", os.Stderr

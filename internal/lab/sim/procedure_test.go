@@ -17,8 +17,9 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// procedures are those of docs/operations.md, and faults what may follow each of them. Each reports
-// false if it is not possible now. Afterwards all nodes grant locks.
+// procedures lists the procedures in docs/operations.md, and faults lists the faults that may follow
+// each one. Each function returns false if it is not applicable in the current state. All nodes grant
+// locks after it returns.
 var (
 	procedures = []func(*site) bool{
 		(*site).restartAll, (*site).replaceAll,
@@ -34,13 +35,13 @@ var (
 	}
 )
 
-// data is what a server has when it starts again.
+// data describes the data that a server restarts with.
 type data string
 
 const (
 	saved data = "with what it has saved"
 	empty data = "empty"
-	// Nodes without the durable mark may have appendfsync everysec, or only an RDB file.
+	// Nodes without the durable mark may use appendfsync everysec, or only an RDB file.
 	lastSync data = "without its last writes"
 	snapshot data = "with its snapshot"
 )
@@ -52,7 +53,7 @@ func (s *site) restartAll() bool {
 	return true
 }
 
-// replaceAll replaces each machine by an empty one at the same address.
+// replaceAll replaces each machine with an empty one at the same address.
 func (s *site) replaceAll() bool {
 	for _, n := range shuffled(s.r, s.given) {
 		s.restart(empty, n)
@@ -70,8 +71,8 @@ func (s *site) durableOn() bool {
 	return true
 }
 
-// durableOff takes the mark back. Then nodes need not write their files, and all of them may come
-// back with old ones.
+// durableOff removes the durable mark. The nodes may then stop writing their append-only files, and
+// all of them may restart from old ones.
 func (s *site) durableOff() bool {
 	if !s.durable {
 		return false
@@ -93,13 +94,13 @@ func (s *site) shrink() bool {
 	return size > 0 && s.set(s.drawNodes(size, nil, s.given))
 }
 
-// move replaces some nodes, or all, by servers at other addresses.
+// move replaces some or all nodes with servers at other addresses.
 func (s *site) move() bool {
 	kept := shuffled(s.r, s.given)[:s.r.IntN(len(s.given))]
 	return s.set(s.drawNodes(len(s.given), kept, s.without(s.given)))
 }
 
-// goBack changes the list, and then returns to the servers from before.
+// goBack changes the list of nodes, and then changes it back to the original servers.
 func (s *site) goBack() bool {
 	before := s.given
 	if !pick(s.r, s.move, s.move, s.shrink)() {
@@ -122,7 +123,7 @@ func (s *site) raiseMaxTTL() bool {
 			_ = s.replaceProcess(i).close()
 		}
 	}
-	time.Sleep(restartWait(s.listTTL)) // until commands with the old setting have ended
+	time.Sleep(restartWait(s.listTTL)) // let commands with the old setting finish
 	s.probe(0)
 	s.change(nil, next)
 	s.probe(0)
@@ -155,8 +156,8 @@ func (s *site) powerFailure() bool {
 	return true
 }
 
-// loseLastWrites is a power failure that cuts off up to a second of writes, on each node that has no
-// durable mark. It hits all nodes, or some.
+// loseLastWrites simulates a power failure on some or all nodes. Each affected node without a durable
+// mark loses up to a second of writes.
 func (s *site) loseLastWrites() bool {
 	if s.durable {
 		return false
@@ -165,7 +166,8 @@ func (s *site) loseLastWrites() bool {
 	return true
 }
 
-// oldSnapshot restarts a node with a snapshot, which may be from before the last change of the list.
+// oldSnapshot restarts a node from a snapshot, which may predate the last change to the list of
+// nodes.
 func (s *site) oldSnapshot() bool {
 	n := pick(s.r, s.given...)
 	if len(s.given) < 3 || hasDurableMark(n) {
@@ -180,8 +182,8 @@ func (s *site) oldSnapshot() bool {
 	return true
 }
 
-// hasDurableMark reports whether a node says that a restart loses nothing. One that says so and comes
-// back with older data is outside of the assumptions (A3).
+// hasDurableMark reports whether a node is marked as losing no data on restart. Restarting such a
+// node with older data would violate A3.
 func hasDurableMark(n *memory.Node) bool {
 	meta, _ := n.Get("quorumlock:meta")
 	fields := strings.Fields(meta)
@@ -193,7 +195,7 @@ func (s *site) loseAll() bool {
 	return true
 }
 
-// nodeAway cuts one node off, and then another one. Nobody calls the operator.
+// nodeAway disconnects one node and then another, without any operator intervention.
 func (s *site) nodeAway() bool {
 	defer s.trouble()()
 	for _, n := range shuffled(s.r, s.given)[:min(2, len(s.given))] {
@@ -206,8 +208,8 @@ func (s *site) nodeAway() bool {
 	return true
 }
 
-// oneFileOff turns the file of one durable node off, by mistake. Then that node restarts, or all
-// do.
+// oneFileOff simulates accidentally disabling one durable node's append-only file, followed by a
+// restart of that node or of all nodes.
 func (s *site) oneFileOff() bool {
 	if !s.durable || len(s.given) < 3 {
 		return false
@@ -218,7 +220,8 @@ func (s *site) oneFileOff() bool {
 	return true
 }
 
-// filesOff turns append-only files off for long enough that clients see it, and restarts nodes.
+// filesOff disables append-only files long enough for clients to notice, and then restarts the given
+// nodes.
 func (s *site) filesOff(off, restarted []*memory.Node) {
 	s.note("appendonly no on %s", names(off))
 	for _, n := range off {
@@ -231,9 +234,9 @@ func (s *site) filesOff(off, restarted []*memory.Node) {
 	s.restart(saved, restarted...)
 }
 
-// restart stops nodes at one moment, starts them again, and waits until doctor is content. Clients
-// may fail with all nodes. Before, one process may lose its way to a node, so that its leases have
-// a bare majority.
+// restart stops nodes simultaneously, restarts them, and waits until doctor reports no problems. If
+// all nodes stop, client processes may fail with them. Beforehand, some processes may be cut off from
+// a node, so that their leases have only a bare majority.
 func (s *site) restart(with data, nodes ...*memory.Node) {
 	if s.failed() {
 		return
@@ -256,8 +259,8 @@ func (s *site) restart(with data, nodes ...*memory.Node) {
 		n.SetFault(memory.Cut)
 	}
 	all := len(nodes) == len(s.given)
-	s.anew.Store(all && with == empty)
-	defer s.anew.Store(false)
+	s.unconfigured.Store(all && with == empty)
+	defer s.unconfigured.Store(false)
 	if all {
 		s.failProcesses()
 	}
@@ -282,7 +285,7 @@ func (s *site) restart(with data, nodes ...*memory.Node) {
 	heal()
 	s.durable = s.durable && with == saved
 	wait := restartWait(s.listTTL)
-	if with == snapshot { // The node begins its wait by the MaxTTL that it knows, and never shortens it.
+	if with == snapshot { // The node bases its wait on the MaxTTL that it has stored, and never shortens it.
 		wait = max(wait, restartWait(s.snapshotTTL))
 	}
 	switch {
@@ -298,7 +301,7 @@ func (s *site) restart(with data, nodes ...*memory.Node) {
 	s.doctor(max(s.listTTL, pick(s.r, maxTTLs...)), wait-time.Since(began))
 }
 
-// losing returns those of the nodes that lose data if they start again in this way.
+// losing returns the subset of nodes that lose data when restarted with the given data.
 func (s *site) losing(with data, nodes []*memory.Node) []*memory.Node {
 	switch with {
 	case saved:
@@ -309,8 +312,8 @@ func (s *site) losing(with data, nodes []*memory.Node) []*memory.Node {
 	return nodes
 }
 
-// lastSecond is the second before a power failure. Each of the nodes writes to its disk for the last
-// time, while workers resume tickets.
+// lastSecond simulates the second before a power failure. Each node syncs to disk one last time while
+// workers are resuming tickets.
 func (s *site) lastSecond(nodes []*memory.Node) {
 	for range 2 {
 		s.deliverTwice()
@@ -321,8 +324,8 @@ func (s *site) lastSecond(nodes []*memory.Node) {
 	time.Sleep(time.Second)
 }
 
-// rescue runs doctor as soon as nodes have started again, so that it meets their restart wait. If
-// they have started empty, it must keep the keys taken that too few nodes have now.
+// rescue runs doctor right after nodes restart, while they are in their restart wait. If they
+// restarted empty, doctor must keep the keys locked that are now on too few nodes.
 func (s *site) rescue(with data, endangered []keyState) {
 	s.note("doctor")
 	var found inspect.Diagnosis
@@ -334,34 +337,34 @@ func (s *site) rescue(with data, endangered []keyState) {
 	}
 }
 
-// restore is for nodes that have all lost their list. Clients that start now do not know it either,
-// and set the nodes up by their own MaxTTL and addresses. So the operator waits for the longest
-// restart wait of all clients, and sets the list again. A client that brings the old list back
-// meanwhile may begin a second wait.
+// restore recovers from all nodes losing their configuration. Clients that start now do not know it
+// either, and set up the nodes with their own MaxTTL and addresses. The operator therefore waits for
+// the longest restart wait of any client, and then sets the list of nodes again. A client that
+// restores the old list in the meantime may start a second wait.
 func (s *site) restore() {
 	longest := slices.Max(maxTTLs)
 	s.doctor(longest, 2*restartWait(longest))
 	if !s.failed() {
 		s.change(s.given, s.listTTL)
-		time.Sleep(time.Second) // until clients that were refused ask again
+		time.Sleep(time.Second) // let refused clients retry
 	}
 }
 
-// trouble notes that a fault begins, and returns what notes its end.
+// trouble records the start of a fault, and returns a function that records its end.
 func (s *site) trouble() (end func()) {
 	s.count(&s.tally.faults)
 	s.troubles.Add(1)
 	return func() { s.troubles.Add(1) }
 }
 
-// fenceBreak notes that nodes lose their fence counters or are replaced, and returns what notes
-// that this is over.
+// fenceBreak records the start of a period in which nodes lose their fencing token counters or are
+// replaced. It returns a function that records the end of the period.
 func (s *site) fenceBreak() (end func()) {
 	from := s.now()
 	return func() { s.breaks = append(s.breaks, history.Span{From: from, Until: s.now()}) }
 }
 
-// cutOneLink may cut all processes off from one node, and returns what ends that.
+// cutOneLink may cut two processes off from one node. It returns a function that reconnects them.
 func (s *site) cutOneLink() (heal func()) {
 	var links []*memory.Link
 	if n := pick(s.r, s.given...); len(s.given) > 2 && s.r.IntN(2) == 0 {
@@ -381,20 +384,22 @@ func (s *site) cutOneLink() (heal func()) {
 	}
 }
 
-// failProcesses cuts none, some or all processes off for good, and starts others. Those that are
-// cut off trust their leases until these end.
+// failProcesses permanently cuts off a random subset of the processes, and starts replacements. The
+// processes that are cut off trust their leases until they expire.
 func (s *site) failProcesses() {
 	for _, i := range s.r.Perm(len(s.processes))[:s.r.IntN(len(s.processes)+1)] {
 		old := s.replaceProcess(i)
 		for _, link := range old.links {
 			link.SetFault(memory.Cut)
 		}
+		old.dead.Store(true)
 		s.dead = append(s.dead, old)
 		time.AfterFunc(old.cfg.TTL, func() { _ = old.close() })
 	}
 }
 
-// replaceProcess starts another process, and returns the one before, which still runs.
+// replaceProcess starts a replacement for process i, and returns the old process, which is still
+// running.
 func (s *site) replaceProcess(i int) (old *process) {
 	next := s.launch(i+1, s.r)
 	s.note("%v starts", next)
@@ -403,8 +408,8 @@ func (s *site) replaceProcess(i int) (old *process) {
 	return old
 }
 
-// set makes these servers the nodes, and reports false if there are none. A node that is removed
-// may be down meanwhile. Afterwards it is stopped, or runs on.
+// set changes the nodes to next, and returns false if next is nil. A node that is being removed may
+// be down during the change. Afterwards, removed nodes are either stopped or left running.
 func (s *site) set(next []*memory.Node) bool {
 	if next == nil {
 		return false
@@ -448,7 +453,8 @@ func (s *site) stop(servers ...*memory.Node) {
 // longestTimeout is the longest NodeTimeout of the operator's commands.
 const longestTimeout = time.Second
 
-// command calls do with the deployment, as a run of the command redlock with that MaxTTL has it.
+// command calls do with the deployment, opened as the redlock command would open it with the given
+// MaxTTL.
 func (s *site) command(maxTTL time.Duration, do func(*inspect.Deployment)) {
 	p := s.open(0, redlock.Config{MaxTTL: maxTTL, NodeTimeout: pick(s.r, 100*time.Millisecond, timeout, longestTimeout)}, s.r)
 	defer p.close()
@@ -458,7 +464,7 @@ func (s *site) command(maxTTL time.Duration, do func(*inspect.Deployment)) {
 	do(d)
 }
 
-// init is redlock init. On nodes that are in use, it may have to be repeated.
+// init runs redlock init. On nodes that are in use, it may need to be retried.
 func (s *site) init(setup members.Setup) {
 	if s.processes != nil && s.r.IntN(3) == 0 {
 		s.withLateRequests(12, func() {
@@ -474,7 +480,8 @@ func (s *site) init(setup members.Setup) {
 	})
 }
 
-// doctor runs redlock doctor with a MaxTTL until it finds no problem, which may take that long.
+// doctor runs redlock doctor with the given MaxTTL until it reports no problems, which must happen
+// within the given time.
 func (s *site) doctor(maxTTL, within time.Duration) {
 	end := time.Now().Add(max(0, within) + slack)
 	if s.r.IntN(4) == 0 {
@@ -492,7 +499,7 @@ func (s *site) doctor(maxTTL, within time.Duration) {
 			s.checkTold(before, fmt.Sprint(found.Findings))
 			return
 		}
-		// What doctor says of the nodes is from before its repair, which may take a restart wait.
+		// doctor checks the nodes before its repair, which may take a restart wait.
 		if began.After(end) {
 			s.broken("doctor is content after a restart wait: %s: %s", found.Findings[at].Node, found.Findings[at].Text)
 		}
@@ -504,9 +511,9 @@ func (s *site) doctor(maxTTL, within time.Duration) {
 	}
 }
 
-// change is redlock nodes set; without servers, the nodes stay. The operator may interrupt the
-// command, and repeat it. change reports whether it has succeeded, which it must unless the clocks
-// of the present nodes and the next ones are too far apart.
+// change runs redlock nodes set. If next is nil, the nodes stay the same. The operator may interrupt
+// the command and retry it. change reports whether the command succeeded, which it must unless the
+// clocks of the old and new nodes are too far apart.
 func (s *site) change(next []*memory.Node, maxTTL time.Duration) bool {
 	s.note("nodes set %s --max-ttl %v", names(next), maxTTL)
 	present, before := s.given, s.ledger.states()
@@ -517,15 +524,15 @@ func (s *site) change(next []*memory.Node, maxTTL time.Duration) bool {
 		after := upTo(s.r, 3*s.listTTL)
 		s.note("it is interrupted after %v: %v", after, s.tryChange(next, maxTTL, after))
 	}
-	// It waits for new nodes and for old leases, of its own change and of an interrupted one. Each of
-	// its two repairs may wait as well, until a value has settled.
+	// The command waits for new nodes and old leases, both for its own change and for an interrupted
+	// one. Each of its two repairs may also wait for a value to settle.
 	limit := 6*restartWait(slices.Max(maxTTLs)) + 2*slack
 	if s.r.IntN(2) == 0 {
 		s.withLateRequests(200, func() { s.note("it has late requests: %v", s.tryChange(next, maxTTL, limit)) })
 	}
 	err := s.tryChange(next, maxTTL, limit)
 	if err != nil && strings.Contains(err.Error(), "belongs to another deployment") {
-		// A server that was removed two lists ago knows none of the present nodes.
+		// A server that was removed two changes ago knows none of the current nodes.
 		for _, n := range s.without(s.given) {
 			if strings.Contains(err.Error(), n.Name) {
 				s.note("%s is refused, and starts empty", names([]*memory.Node{n}))

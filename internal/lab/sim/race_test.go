@@ -13,19 +13,19 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file has the worlds in which single requests race each other for one key. A holder has the key
-// on a bare majority, so that it gives the key to the third node (R6). Which requests are late, by how
-// much, and which node forgets is drawn anew for each race.
+// This file contains the simulations in which individual requests race for one key. The holder has
+// the key on a bare majority, so it sends a regrant to the third node (R6). Each race randomizes
+// which requests are delayed, by how much, and which node loses its data.
 
-var races = kind{"Races", func(t *testing.T, seed uint64) *world {
+var races = kind{"Races", func(t *testing.T, seed uint64) *simulation {
 	r := rand.New(rand.NewPCG(seed, 0))
-	// A vote counts unchecked for 400 ms, which matters most beside a short TTL.
+	// A vote is trusted for 400 ms without confirmation, which matters most when the TTL is short.
 	run, maxTTL := (*track).duel, pick(r, 500*time.Millisecond, 500*time.Millisecond, time.Second, 3*time.Second)
 	if r.IntN(2) == 0 {
 		run, maxTTL = (*track).relay, pick(r, 3*time.Second, 10*time.Second)
 	}
-	w := newSmallWorld(t, seed, 3, 0, maxTTL)
-	k := &track{world: w, r: r}
+	w := newSmallSimulation(t, seed, 3, 0, maxTTL)
+	k := &track{simulation: w, r: r}
 	for i := range k.runners {
 		k.runners[i] = w.launchSmall(i+1, maxTTL)
 	}
@@ -42,21 +42,21 @@ var races = kind{"Races", func(t *testing.T, seed uint64) *world {
 	return w
 }}
 
-// No late request and no node that forgets gives a key two holders, or a ticket a second use.
+// Neither delayed requests nor data loss can give a key two holders or let a ticket be used twice.
 func TestRaces(t *testing.T) { races.checkSmall(t) }
 
-// track is a world with three processes, which run one race after the other.
+// track is a simulation with three processes that run a series of races.
 type track struct {
-	*world
+	*simulation
 	r       *rand.Rand
 	runners [3]*process
-	key     string // of the present race
+	key     string // the key for the current race
 
 	heldMu sync.Mutex
-	held   []*memory.Link // guarded by heldMu; the connections on which a request is held up
+	held   []*memory.Link // guarded by heldMu; the connections with a delayed request
 }
 
-// mostly returns the likely value in three of four draws, and otherwise any of all.
+// mostly returns likely with probability 3/4, and otherwise a random element of all.
 func mostly[T any](r *rand.Rand, likely T, all ...T) T {
 	if r.IntN(4) > 0 {
 		return likely
@@ -64,8 +64,9 @@ func mostly[T any](r *rand.Rand, likely T, all ...T) T {
 	return pick(r, all...)
 }
 
-// duel lets a rival ask for the key of a holder, which may be a job that outlasts MaxTTL. The holder
-// misses one node at first, and another one later. A node restarts without the rival's grant.
+// duel makes a rival try to lock a key that is already held, possibly by a job that outlasts MaxTTL.
+// The holder is cut off from one node at first, and from another later. One node restarts and forgets
+// the rival's grant.
 func (k *track) duel() {
 	r, ctx, ttl := k.r, context.Background(), k.maxTTL
 	holder, rival := k.runners[0], k.runners[1]
@@ -105,8 +106,9 @@ func (k *track) duel() {
 	time.Sleep(restartWait(ttl))
 }
 
-// relay lets a holder make a ticket while one of its requests is held up. A worker that misses one
-// node uses the ticket up. Then the late request arrives, and the ticket is delivered again.
+// relay makes a holder create a ticket while one of its requests is delayed. A worker that is cut off
+// from one node uses the ticket. The delayed request then arrives, and the ticket is delivered a
+// second time.
 func (k *track) relay() {
 	r, ctx := k.r, context.Background()
 	maker, first, second := k.runners[0], k.runners[1], k.runners[2]
@@ -152,7 +154,8 @@ func (k *track) relay() {
 	}
 }
 
-// useUp may extend a ticket, and then resumes or unlocks it. It returns the tickets that are used.
+// useUp optionally extends a ticket, and then resumes or unlocks it. It returns the tickets that were
+// used.
 func (k *track) useUp(p *process, ticket string) (spent []string) {
 	ctx := context.Background()
 	for range pick(k.r, 0, 0, 1, 2) {
@@ -176,7 +179,7 @@ func (k *track) useUp(p *process, ticket string) (spent []string) {
 	return spent
 }
 
-// warmUp lets processes lock, so that their connections are open, and not idle.
+// warmUp makes each process lock a key, so that its connections are open and not idle.
 func (k *track) warmUp(processes ...*process) {
 	for _, p := range processes {
 		lease, err := p.locker.Lock(context.Background(), fmt.Sprint("warm/", p.id))
@@ -188,8 +191,8 @@ func (k *track) warmUp(processes ...*process) {
 	time.Sleep(usualTrip)
 }
 
-// holdUp lets so many requests of a process for the race's key pass to a node. The next one is late by
-// delay; with 0, it waits for [track.deliver].
+// holdUp lets the given number of p's requests for the race's key reach n, and then delays the next
+// one. If delay is 0, that request waits for [track.deliver].
 func (k *track) holdUp(p *process, n *memory.Node, passes int, delay time.Duration) {
 	p.wireTo(n).setTrap(&trap{key: k.key, passes: passes, spring: func(connection *memory.Link) {
 		k.note("a request of process %d to %s is held up", p.id, names([]*memory.Node{n}))
@@ -205,7 +208,7 @@ func (k *track) holdUp(p *process, n *memory.Node, passes int, delay time.Durati
 	}})
 }
 
-// deliver lets the requests arrive that wait for it.
+// deliver releases the requests that holdUp is delaying.
 func (k *track) deliver() {
 	k.heldMu.Lock()
 	defer k.heldMu.Unlock()
@@ -216,7 +219,7 @@ func (k *track) deliver() {
 	k.held = nil
 }
 
-// heal ends all faults of a race, and gives the processes time to notice that.
+// heal clears all of a race's faults, and gives the processes time to notice.
 func (k *track) heal() {
 	for _, p := range k.runners {
 		for i := range p.links {

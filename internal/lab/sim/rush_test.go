@@ -15,24 +15,26 @@ import (
 )
 
 const (
-	// prompt is how long a key may be free while somebody waits for it: as long as it is reserved for
-	// the process far away, whose round trips take 375 ms. A lost notification takes two seconds.
+	// prompt is how long a key may stay free while a process is waiting for it. It covers a reservation
+	// for the distant process, whose round trips take 375 ms. A lost notification would take two
+	// seconds.
 	prompt = 3*375*time.Millisecond + 50*time.Millisecond
 	// patient is how long a process may wait for its turn.
 	patient = 5 * time.Second
 )
 
-// rush lets all processes want one key again and again, on healthy nodes, beside one that is up to
-// 250 ms away. That one may want many other keys as well. The machine on which all of them run may
-// have been paused before.
-func (w *world) rush(r *rand.Rand) {
-	if w.plain { // callers poll
+// rush makes all processes contend for one key on healthy nodes, together with a distant process
+// whose round trips take up to 250 ms. The distant process may also lock many other keys. The machine
+// that they all run on may be paused beforehand.
+func (w *simulation) rush(r *rand.Rand) {
+	if w.plain { // callers poll in Plain mode
 		return
 	}
 	away := w.open(len(w.processes)+1, redlock.Config{TTL: w.maxTTL, MaxTTL: w.maxTTL, NodeTimeout: time.Second}, r)
-	// Its round must fit into the window of a lease, whose TTL is the list's MaxTTL at most. The round
-	// may take four round trips: grant and confirmation (R2) each wait for an exchange under way.
-	// A round that does not fit is lost, and the key stays reserved for a second time, and unused.
+	// The distant process's round must fit into a lease's window, and the TTL is at most the
+	// deployment's MaxTTL. A round may take four round trips, because the grant and the confirmation
+	// (R2) may each wait for a batch in flight. A round that does not fit is lost, and the key is
+	// reserved a second time without being used.
 	trip := min(250*time.Millisecond, w.listTTL/8)
 	for _, link := range away.links {
 		link.Slow(trip/2, trip)
@@ -60,7 +62,7 @@ func (w *world) rush(r *rand.Rand) {
 	defer stop()
 	var all sync.WaitGroup
 	var mu sync.Mutex
-	free := time.Now() // guarded by mu; since when the key is
+	free := time.Now() // guarded by mu; when the key last became free
 	turn := workload.Call{Strategy: workload.Lock, Keys: []string{"rush"}, Release: unlockAndWait}
 	turn.Use = func(h *workload.Holding) {
 		mu.Lock()
@@ -109,10 +111,10 @@ func (w *world) rush(r *rand.Rand) {
 	time.Sleep(settled)
 }
 
-// crowd lets eager readers of all processes but the first, which is far away, hold one key without
-// a gap. A writer of any process gets it all the same, and the readers go on afterwards. steady
-// says that the nodes' clocks run at one rate.
-func (w *world) crowd(r *rand.Rand, processes []*process, steady bool) {
+// crowd makes overlapping readers hold one key continuously, in every process except the first
+// (distant) one. A writer in any process must still acquire the key, and the readers must resume
+// afterwards. steady indicates that the nodes' clocks run at the same rate.
+func (w *simulation) crowd(r *rand.Rand, processes []*process, steady bool) {
 	const hold = 200 * time.Millisecond
 	near := processes[1:]
 	ctx, stop := context.WithCancel(context.Background())
@@ -140,13 +142,13 @@ func (w *world) crowd(r *rand.Rand, processes []*process, steady bool) {
 	}
 	time.Sleep(hold + upTo(r, hold))
 
-	// A writer subscribes and joins the queues, waits for the readers that there are, and comes.
-	// That takes some round trips, each of which may wait for an exchange under way.
+	// A writer subscribes, joins the queues, waits for the current readers, and acquires the key. That
+	// takes several round trips, each of which may wait for a batch in flight.
 	writer := pick(r, processes...)
 	limit := hold + 100*time.Millisecond
 	if !steady {
-		// A node whose clock is fast and far off moves a process back in its queue when it asks
-		// again, by a fifth of its wait. So readers that came just after the writer may pass it.
+		// When a process retries, a node whose clock is fast and far off moves it back in the queue by a
+		// fifth of its wait. Readers that arrived just after the writer may therefore overtake it.
 		limit += hold
 	}
 	if writer == processes[0] {
@@ -169,14 +171,14 @@ func (w *world) crowd(r *rand.Rand, processes []*process, steady bool) {
 // unlockAndWait releases a lease, and waits until the nodes have answered.
 func unlockAndWait(h *workload.Holding) { h.UnlockAndWait() }
 
-// pauseMachine pauses the machine of these processes while each holds a lock: its clocks lose time.
-// The next answers of the nodes tell a process that. From then on, it trusts its lease for no
-// longer than a majority keeps the key.
-func (w *world) pauseMachine(processes []*process, lost time.Duration) {
+// pauseMachine simulates pausing the processes' machine while each holds a lock, which makes its
+// clocks fall behind. A process detects this from the nodes' next replies. From then on, it must not
+// trust its lease for longer than a majority keeps the key.
+func (w *simulation) pauseMachine(processes []*process, lost time.Duration) {
 	try := func(p *process, key string) *redlock.Lease {
 		began := time.Now()
 		lock := p.locker.TryLock
-		if p.cfg.NodeTimeout > timeout { // it is far away, and needs longer to recognise the pause
+		if p.cfg.NodeTimeout > timeout { // the distant process needs longer to detect the pause
 			lock = p.locker.Lock
 		}
 		lease, err := lock(context.Background(), fmt.Sprint(key, p.id))
@@ -189,13 +191,13 @@ func (w *world) pauseMachine(processes []*process, lost time.Duration) {
 		n.SetRate(1)
 	}
 	held := make([]*redlock.Lease, len(processes))
-	for i, p := range processes { // each must know the nodes' clocks to tell the pause from drift
+	for i, p := range processes { // each must know the nodes' clocks to distinguish a pause from drift
 		held[i] = try(p, "held/")
 	}
-	time.Sleep(10 * time.Millisecond) // until all nodes have answered
+	time.Sleep(10 * time.Millisecond) // let all nodes reply
 	w.ahead += lost
 	w.mu.Lock()
-	if w.job != nil { // its key has lost that much time as well
+	if w.job != nil { // the job's key also expires that much earlier
 		w.job.until -= lost
 	}
 	w.mu.Unlock()

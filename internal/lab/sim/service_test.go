@@ -12,34 +12,35 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file has the worlds in which services hold leases of their own, while the weather of
-// weather_test.go passes over the nodes. Nobody competes for a key, so each lost lease and each
-// failed release needs a cause in the weather.
+// This file contains the simulations in which services hold uncontended leases while the faults in
+// weather_test.go affect the nodes. Since nobody competes for a key, every lost lease and every
+// failed release must be explained by a fault.
 
-var services = kind{"Holders", func(t *testing.T, seed uint64) *world {
+var services = kind{"Holders", func(t *testing.T, seed uint64) *simulation {
 	r := rand.New(rand.NewPCG(seed, 0))
 	nodes, replicas := pick(r, 3, 3, 3, 5), 0
 	if r.IntN(8) == 0 {
 		nodes, replicas = pick(r, 1, 1, 3), pick(r, 1, 2)
 	}
-	w := newSmallWorld(t, seed, nodes, replicas, pick(r, 6*time.Second, 10*time.Second, 10*time.Second, 30*time.Second))
+	w := newSmallSimulation(t, seed, nodes, replicas, pick(r, 6*time.Second, 10*time.Second, 10*time.Second, 30*time.Second))
 	w.runServices(r)
 	return w
 }}
 
-// A lease is lost, and an Unlock or a Detach fails, only for a cause. Close leaves no key on nodes
-// that answer, whatever the process is doing (R9).
+// A lease is lost, or an Unlock or Detach fails, only if a fault explains it. Close leaves no keys on
+// reachable nodes, regardless of what the process is doing (R9).
 func TestHolders(t *testing.T) { services.checkSmall(t) }
 
-// service is a process whose callers keep leases.
+// service is a process whose callers hold long-running leases.
 type service struct {
 	*process
-	locker *redlock.Locker // of the process, or one that WithTTL has derived
-	ttl    time.Duration   // of that locker
-	// running ends shortly before Close. Then some callers begin to end their leases.
+	locker *redlock.Locker // the process's locker, or one derived from it with WithTTL
+	ttl    time.Duration   // that locker's TTL
+	// running is canceled shortly before Close, which makes some callers start releasing their leases.
 	running context.Context
 	stop    context.CancelFunc
 	callers sync.WaitGroup
@@ -48,18 +49,18 @@ type service struct {
 	keys   map[string]keyDuty // guarded by keysMu
 }
 
-// keyDuty says what Close owes for a key of a service.
+// keyDuty specifies what Close must do with one of a service's keys.
 type keyDuty int
 
 const (
-	unknown   keyDuty = iota // The key was never held, or its lease was lost. If it stays, Close says so.
-	owed                     // Close releases the key if a majority answers.
-	longLived                // A ticket or a job has the key, which stays.
+	unknown   keyDuty = iota // Never held, or the lease was lost. If the key remains, Close must report it.
+	owed                     // Close must release the key if a majority responds.
+	longLived                // Held by a ticket or a job, so the key remains.
 )
 
-// runServices runs some services through the weather, and closes them in the last of it.
-func (w *world) runServices(r *rand.Rand) {
-	// Hundreds of leases cost as much as all the rest of a world, so they get a short one.
+// runServices runs several services through the weather, and closes them during its last spell.
+func (w *simulation) runServices(r *rand.Rand) {
+	// Hundreds of leases cost as much as the rest of a simulation, so keep those simulations short.
 	crowds, spells := r.IntN(12) == 0, 1+r.IntN(2)
 	var all []*service
 	for i := range 3 {
@@ -80,7 +81,7 @@ func (w *world) runServices(r *rand.Rand) {
 			break
 		}
 	}
-	weather := &weather{world: w, r: w.random(1), services: all, isBrief: crowds}
+	weather := &weather{simulation: w, r: w.random(1), services: all, isBrief: crowds}
 	time.Sleep(w.maxTTL/2 + upTo(r, w.maxTTL))
 	for range spells - 1 {
 		weather.spell(func() {})
@@ -95,7 +96,7 @@ func (w *world) runServices(r *rand.Rand) {
 		}
 		closers.Wait()
 	})
-	time.Sleep(weather.roundTrip + usualTrip) // What is on its way arrives.
+	time.Sleep(weather.roundTrip + usualTrip) // Let in-flight requests arrive.
 	for i, s := range all {
 		s.searchKeys(closings[i])
 		s.callers.Wait()
@@ -104,8 +105,8 @@ func (w *world) runServices(r *rand.Rand) {
 	w.judgeOnly("fences", "notice", "holders")
 }
 
-// newService starts a service. Its leases may have a much longer or a shorter TTL than its Config.
-func (w *world) newService(id int, r *rand.Rand) *service {
+// newService starts a service. Its leases may have a much longer or shorter TTL than its Config.
+func (w *simulation) newService(id int, r *rand.Rand) *service {
 	s := &service{ttl: pick(r, w.maxTTL, w.maxTTL, w.maxTTL, w.maxTTL*4/5), keys: make(map[string]keyDuty)}
 	s.process = w.launchSmall(id, pick(r, s.ttl, s.ttl, w.maxTTL, w.maxTTL/20))
 	s.locker = s.process.locker
@@ -125,7 +126,7 @@ func (s *service) setKey(key string, state keyDuty) {
 	s.keys[key] = state
 }
 
-// hold starts callers, each of which keeps one lease after the other.
+// hold starts callers, each of which holds a series of leases.
 func (s *service) hold(callers int, r *rand.Rand) {
 	s.note("process %d has %d callers", s.id, callers)
 	begins := pick(r, time.Millisecond, s.ttl/3)
@@ -142,7 +143,8 @@ func (s *service) hold(callers int, r *rand.Rand) {
 	}
 }
 
-// holdOne keeps a lease for some TTLs or until Close, and ends it in some way. Some leases are jobs.
+// holdOne holds a lease for a few TTLs or until Close, and then unlocks or detaches it. Some of the
+// leases are jobs.
 func (s *service) holdOne(c *workload.Client, key string) {
 	r := c.Random
 	call := workload.Call{Strategy: workload.Lock, Keys: []string{key}, Own: true}
@@ -167,7 +169,7 @@ func (s *service) holdOne(c *workload.Client, key string) {
 		default:
 			if ticket, err := h.Detach(context.Background(), time.Hour); err == nil {
 				s.setKey(key, longLived)
-				pause(s.running, exponential(r, s.ttl/4))
+				timing.Sleep(s.running, exponential(r, s.ttl/4))
 				s.useTicket(c, call, ticket)
 			}
 		}
@@ -190,14 +192,14 @@ func (s *service) useTicket(c *workload.Client, before workload.Call, ticket str
 		if err != nil {
 			call.Error = err.Error()
 		}
-		// Nodes that have lost their data may have lost the ticket at any time before.
+		// A node that lost its data may have lost the ticket at any earlier time.
 		if !errors.Is(err, redlock.ErrLost) && !errors.Is(err, redlock.ErrClosed) {
 			s.history.AddRelease(call)
 		}
 	}
 }
 
-// spread serves two keys by Spread until Close. Its functions return as soon as they are told to.
+// spread serves two keys with Spread until Close. Its functions return as soon as they are canceled.
 func (s *service) spread() {
 	list := func(context.Context) ([]string, error) { return []string{"a", "b"}, nil }
 	_ = s.locker.Spread(context.Background(), s.prefix(), list, func(ctx context.Context, key string) error {
@@ -210,13 +212,13 @@ func (s *service) spread() {
 	})
 }
 
-// closing is one call of Close.
+// closing records one call to Close.
 type closing struct {
 	history.Span
 	err error
 }
 
-// shutDown tells the callers to end their leases, and closes the locker after lead.
+// shutDown tells the callers to release their leases, and closes the locker after lead.
 func (s *service) shutDown(lead time.Duration) (c closing) {
 	s.stop()
 	time.Sleep(lead)
@@ -228,10 +230,11 @@ func (s *service) shutDown(lead time.Duration) (c closing) {
 	return c
 }
 
-// searchKeys checks which keys of a service a majority still has after Close.
+// searchKeys checks which of a service's keys are still on a majority after Close.
 func (s *service) searchKeys(c closing) {
-	// Close waits for five seconds at most, and a release takes up to three round trips. Close is an
-	// obstacle itself, so only the time before it counts, and the weather does not change meanwhile.
+	// Close waits at most five seconds, and a release takes up to three round trips. Close is itself
+	// recorded as an obstacle, so check the moment just before it. The weather does not change while it
+	// runs.
 	wasAnswered := s.history.Answering(s.id, history.Span{From: c.From - 1, Until: c.From - 1}, min(s.ttl/6, 5*time.Second/4))
 	copies := make(map[string]int)
 	s.keysMu.Lock()

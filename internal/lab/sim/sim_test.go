@@ -1,13 +1,13 @@
-// Package sim tests the whole library in fake time, on Redis nodes in memory that run the real
-// scripts, with faults. A seed draws the nodes, the settings, the calls and the faults of one
-// world. internal/lab/history judges what the clients saw.
+// Package sim tests the whole library in fake time, with fault injection, on in-memory Redis nodes
+// that run the real scripts. A seed determines a simulation's nodes, settings, calls and faults.
+// Package internal/lab/history checks what the clients observed.
 //
-// With make sim, the seed also fixes the order of goroutines, so that a failure comes again: see
-// package replay. With go test alone, a rare failure may need a few repetitions.
+// With make sim, the seed also determines goroutine scheduling, so failures are reproducible; see
+// package replay. With plain go test, a rare failure may take a few runs to reproduce.
 //
-// procedure_test.go has the operator's procedures. longkey_test.go uses tickets and finished jobs, and
-// ledger_test.go checks what is promised for them. calls_test.go checks how long calls block, and that
-// their results are true.
+// procedure_test.go contains the operator's procedures. longkey_test.go exercises tickets and
+// finished jobs, and ledger_test.go tracks their guarantees. calls_test.go checks how long calls
+// block and that their results are accurate.
 package sim
 
 import (
@@ -28,7 +28,7 @@ import (
 
 var (
 	seed  = flag.Uint64("seed", 1, "first seed; 0 draws one")
-	seeds = flag.Int("seeds", 6, "number of worlds, each with the next seed")
+	seeds = flag.Int("seeds", 6, "number of simulations, each with the next seed")
 )
 
 func TestMain(m *testing.M) {
@@ -42,33 +42,34 @@ func TestMain(m *testing.M) {
 	}
 	logging.Disable() // go-redis reports every refused connection on stderr
 	slog.SetDefault(slog.New(slog.DiscardHandler))
-	runtime.GOMAXPROCS(1) // a bubble has little to do at once: more cores cost more
+	runtime.GOMAXPROCS(1) // a bubble has little parallelism, so more cores only add overhead
 	debug.SetGCPercent(800)
 	os.Exit(m.Run())
 }
 
-// inBubble runs one world in fake time. go-redis keeps the timers of callers that wait for a
-// connection in a sync.Pool, and a timer of another bubble ends the process: so it empties that.
-func inBubble(t *testing.T, world func(*testing.T)) {
-	synctest.Test(t, world)
+// inBubble runs one simulation in fake time, and then clears all sync.Pools. go-redis pools the
+// timers of callers that wait for a connection, and reusing a timer from another bubble crashes the
+// process.
+func inBubble(t *testing.T, simulation func(*testing.T)) {
+	synctest.Test(t, simulation)
 	runtime.GC()
-	runtime.GC() // what the first one has moved out of pools
+	runtime.GC() // the first collection only moves pooled items to the victim cache
 }
 
-// The kinds of worlds.
+// The kinds of simulations.
 var (
-	storms = kind{"Sim", func(t *testing.T, seed uint64) *world {
-		w := newWorld(t, seed)
+	storms = kind{"Sim", func(t *testing.T, seed uint64) *simulation {
+		w := newSimulation(t, seed)
 		w.run()
 		return w
 	}}
-	operations = kind{"Procedures", func(t *testing.T, seed uint64) *world {
+	operations = kind{"Procedures", func(t *testing.T, seed uint64) *simulation {
 		s := newSite(t, seed)
 		s.run()
-		return s.world
+		return s.simulation
 	}}
-	elections = kind{"Terms", func(t *testing.T, seed uint64) *world {
-		w := newWorld(t, seed)
+	elections = kind{"Terms", func(t *testing.T, seed uint64) *simulation {
+		w := newSimulation(t, seed)
 		w.elects = !w.plain
 		w.spreads = false
 		w.run()
@@ -76,8 +77,8 @@ var (
 	}}
 )
 
-// The library keeps its promises whatever happens to nodes, network and clocks, within the
-// assumptions of the protocol.
+// The library's guarantees hold under any node, network and clock faults that are within the
+// protocol's assumptions.
 func TestSim(t *testing.T) {
 	var total tally
 	began := time.Now()
@@ -85,52 +86,52 @@ func TestSim(t *testing.T) {
 		storms.check(t, s, &total)
 	}
 	took := time.Since(began)
-	t.Logf("%d worlds from seed %d, %.1f simulated hours in %v: %d locks, %d readers beside others, %d new owners by Spread, %d refusals, %d lost leases, %d faults, %d promotions, %d leases ended by force, %d changes of the nodes, %d promises broken; history %s",
+	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d readers beside others, %d new owners by Spread, %d refusals, %d lost leases, %d faults, %d promotions, %d leases ended by force, %d changes of the nodes, %d promises broken; history %s",
 		*seeds, *seed, total.simulated.Hours(), took.Round(time.Second/10), total.locks, total.readers, total.moved, total.refusals, total.lost, total.faults, total.promotions, total.forced, total.changes, len(total.problems), total.digest)
 	for what, n := range map[string]int{"locks": total.locks, "refusals": total.refusals, "lost leases": total.lost, "faults": total.faults, "forced": total.forced, "changes": total.changes, "tickets that worked after a failure": total.retried} {
 		if n == 0 && *seeds > 3 && !t.Failed() {
-			t.Errorf("%d %s in %d worlds: the test shows too little", n, what, *seeds)
+			t.Errorf("%d %s in %d simulations: the test shows too little", n, what, *seeds)
 		}
 	}
 }
 
-// The library keeps its promises while an operator goes through the procedures of
-// docs/operations.md in any order, each of which is followed by a fault that it allows.
+// The library's guarantees hold while an operator runs the procedures in docs/operations.md in any
+// order, each followed by a fault that it is meant to tolerate.
 func TestProcedures(t *testing.T) {
 	var total tally
 	began := time.Now()
 	for n := *seed; n < *seed+uint64(*seeds); n++ {
 		operations.check(t, n, &total)
 	}
-	t.Logf("%d worlds from seed %d, %.1f simulated hours in %v: %d locks, %d tickets and jobs, %d of them lost in doubt, %d tickets delivered twice, %d late requests, %d faults, %d changes of the list, %d promises broken; history %s",
+	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d tickets and jobs, %d of them lost in doubt, %d tickets delivered twice, %d late requests, %d faults, %d changes of the list, %d promises broken; history %s",
 		*seeds, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.longKeys, total.doubts, total.twice, total.late, total.faults, total.changes, len(total.problems), total.digest)
 	for _, seen := range []struct {
-		what          string
-		count, worlds int // in so many worlds, there must be one
+		what               string
+		count, simulations int // count must be nonzero after this many simulations
 	}{
 		{"locks", total.locks, 1}, {"faults", total.faults, 1},
 		{"tickets and jobs", total.longKeys, 4}, {"changes", total.changes, 4},
 		{"late requests", total.late, 50}, {"tickets delivered twice", total.twice, 50},
 	} {
-		if seen.count == 0 && *seeds >= seen.worlds && !t.Failed() {
-			t.Errorf("no %s in %d worlds: the test shows too little", seen.what, *seeds)
+		if seen.count == 0 && *seeds >= seen.simulations && !t.Failed() {
+			t.Errorf("no %s in %d simulations: the test shows too little", seen.what, *seeds)
 		}
 	}
 }
 
-// tally is what happened in a world, or in all of them.
+// tally counts the events in one or more simulations.
 type tally struct {
 	simulated                                                       time.Duration
 	locks, refusals, lost, faults, forced, changes, terms, longKeys int
 	retried                                                         int // tickets that worked after a failure
-	readers                                                         int // that held a key beside one of another process
-	moved                                                           int // keys of Spread that got another owner
-	late                                                            int // requests of operators that have arrived late
-	twice                                                           int // tickets that two workers have received
-	doubts                                                          int // tickets that have failed because a repair was in doubt
-	promotions                                                      int // of replicas
+	readers                                                         int // readers that shared a key with a reader in another process
+	moved                                                           int // Spread keys that changed owners
+	late                                                            int // delayed operator requests that were delivered
+	twice                                                           int // tickets that were delivered to two workers
+	doubts                                                          int // tickets that failed because a repair found them in doubt
+	promotions                                                      int // replica promotions
 	problems                                                        []string
-	digest                                                          string // of the histories of all worlds that were added
+	digest                                                          string // hash of the histories of all simulations in the tally
 }
 
 func (t *tally) add(o *tally) {
@@ -155,8 +156,8 @@ func (t *tally) add(o *tally) {
 
 var terms = flag.Int("terms", 200, "how many terms TestTerms has")
 
-// Terms rise, and two leaders never lead at the same time, when all clients want to lead. Leaders
-// resign, or lose their lease and go on until their context ends.
+// When all clients campaign, terms increase and there are never two leaders at once. A leader either
+// resigns, or loses its lease and keeps running until its context is canceled.
 func TestTerms(t *testing.T) {
 	if testing.Short() {
 		t.Skip("simulates much work")

@@ -17,41 +17,42 @@ import (
 	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// maxTTLs are the values that lists and clients of a site have. They are far apart, so that a
-// restart wait for the wrong one shows.
+// maxTTLs are the MaxTTL values used by a site's deployment and clients. They are far apart, so that
+// a restart wait based on the wrong one is noticeable.
 var maxTTLs = []time.Duration{time.Second, 3 * time.Second, 9 * time.Second}
 
-// site is a world in which an operator does what docs/operations.md says, and in which only such
-// faults happen as that page allows for. The world's nodes are all servers, and its given ones are
-// those of the list.
+// site is a simulation in which an operator follows docs/operations.md, and only the faults that this
+// page allows can occur. The simulation's nodes field holds all servers, and its given field holds
+// those in the current list of nodes.
 type site struct {
-	*world
-	r           *rand.Rand     // of the operator's goroutine, to which the fields up to the next gap belong
-	durable     bool           // all nodes have the mark, and write their files
-	stopped     []*memory.Node // servers that do not run
+	*simulation
+	r           *rand.Rand     // this group of fields is owned by the operator's goroutine
+	durable     bool           // all nodes are marked durable and are writing their append-only files
+	stopped     []*memory.Node // servers that are not running
 	unsaved     []*memory.Node // nodes whose append-only files are off
-	told        string         // what the runs of nodes set have said during the last change
+	told        string         // the output of nodes set during the last change
 	dead        []*process     // processes whose machine has failed
 	skewed      bool           // the servers' clocks differ by minutes
-	snapshotTTL time.Duration  // the list's MaxTTL when the last snapshot was taken
-	lateness    *lateness      // of the commands that run now; nil: their requests are in time
-	// breaks are the times in which fences need not rise if the clocks are skewed (A6).
+	snapshotTTL time.Duration  // the deployment's MaxTTL when the last snapshot was taken
+	lateness    *lateness      // applies to the running commands; nil if no requests are delayed
+	// breaks are the periods in which fencing tokens need not increase if the clocks are skewed (A6).
 	breaks []history.Span
 
-	leastTTL  atomic.Int64 // the least MaxTTL that a client may have (A5)
-	troubles  atomic.Int64 // counts when a fault begins and when it ends: it is odd in between
+	leastTTL  atomic.Int64 // the smallest MaxTTL that a client may use (A5)
+	troubles  atomic.Int64 // incremented when a fault starts and ends, so it is odd during a fault
 	ledger    ledger
 	late      lateRequests
 	witnesses sync.WaitGroup
 }
 
-// newSite draws a site. Call it inside of a bubble.
+// newSite generates a random site. It must be called inside a synctest bubble.
 func newSite(t *testing.T, seed uint64) *site {
-	w := &world{t: t, seed: seed, start: time.Now(), maxTTL: maxTTLs[0], forgets: true, moves: true}
-	s := &site{world: w, r: w.random(0), skewed: seed%4 == 0}
+	w := &simulation{t: t, seed: seed, start: time.Now(), maxTTL: maxTTLs[0], forgets: true, moves: true}
+	s := &site{simulation: w, r: w.random(0), skewed: seed%4 == 0}
 	w.calm.Store(true)
 	w.ahead = time.Duration(s.r.IntN(3)-1) * 2 * time.Minute
 	for i := range 6 {
@@ -78,8 +79,9 @@ func newSite(t *testing.T, seed uint64) *site {
 	return s
 }
 
-// drawNodes returns a list of that size: the kept servers, and some of the others. Its nodes all
-// grant locks: no clock is too far ahead of the rest (R5). It returns nil if it finds no such list.
+// drawNodes returns a list of the given size, consisting of the kept servers and a random choice of
+// the others. No clock in the list is too far ahead of the rest, so all of its nodes can grant locks
+// (R5). It returns nil if it finds no such list.
 func (s *site) drawNodes(size int, kept, others []*memory.Node) []*memory.Node {
 	for range 10 {
 		list := slices.Concat(kept, shuffled(s.r, others))
@@ -90,13 +92,13 @@ func (s *site) drawNodes(size int, kept, others []*memory.Node) []*memory.Node {
 	return nil
 }
 
-// isAhead reports whether the clock of one of the nodes is too far ahead of the others'.
+// isAhead reports whether any node's clock is too far ahead of the others.
 func isAhead(nodes []*memory.Node) bool {
 	shown := clocks(nodes)
 	return shown[len(shown)-1].Sub(shown[(len(shown)-1)/2]) > node.MaxAhead
 }
 
-// clocks returns what the nodes' clocks show, in order.
+// clocks returns the current time on each node's clock, sorted.
 func clocks(nodes []*memory.Node) (shown []time.Time) {
 	for _, n := range nodes {
 		shown = append(shown, n.Now())
@@ -105,9 +107,8 @@ func clocks(nodes []*memory.Node) (shown []time.Time) {
 	return shown
 }
 
-// launch starts a process with any settings and addresses that the assumptions allow: a MaxTTL that
-// is no shorter than the list's (A5), and a majority of the nodes (A4), perhaps beside a server
-// that is none.
+// launch starts a process with random settings and addresses that satisfy the assumptions: a MaxTTL
+// no shorter than the deployment's (A5), and the addresses of at least a majority of the nodes (A4).
 func (s *site) launch(id int, r *rand.Rand) *process {
 	least := time.Duration(s.leastTTL.Load())
 	cfg := redlock.Config{
@@ -123,13 +124,13 @@ func (s *site) launch(id int, r *rand.Rand) *process {
 	return s.openAt(given, id, cfg, r)
 }
 
-// run goes through some procedures, each of which is followed by a fault, while clients lock.
+// run performs several procedures, each followed by a fault, while clients are locking.
 func (s *site) run() {
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
 	var all sync.WaitGroup
 	for i, p := range s.processes {
-		c := &client{world: s.world, id: i + 1, process: p, r: s.random(uint64(i + 1))}
+		c := &client{simulation: s.simulation, id: i + 1, process: p, r: s.random(uint64(i + 1))}
 		all.Go(func() { c.work(ctx) })
 		all.Go(func() { s.contend(ctx, len(s.processes)+c.id, p) })
 	}
@@ -161,7 +162,7 @@ func (s *site) run() {
 	s.judge()
 }
 
-// step does one of the actions that are possible now, unless a promise is broken already.
+// step performs a random applicable action, unless a guarantee has already been violated.
 func (s *site) step(actions []func(*site) bool) {
 	time.Sleep(upTo(s.r, s.listTTL))
 	for !s.failed() && !pick(s.r, actions...)(s) {
@@ -170,14 +171,14 @@ func (s *site) step(actions []func(*site) bool) {
 	s.audit()
 }
 
-// fork returns a source of random numbers for another goroutine than the operator's.
+// fork returns a random source for use by a goroutine other than the operator's.
 func (s *site) fork() *rand.Rand { return s.random(s.r.Uint64()) }
 
-// contend lets a process want one key all the time, and hold it for long. So each fault meets a
-// holder, and others who wait.
+// contend makes a process continuously compete for one key and hold it for a long time, so that every
+// fault occurs while there is a holder and there are waiters.
 func (s *site) contend(ctx context.Context, id int, current *atomic.Pointer[process]) {
 	r := s.random(uint64(id))
-	for pause(ctx, 10*time.Millisecond) {
+	for timing.Sleep(ctx, 10*time.Millisecond) {
 		p := current.Load()
 		undisturbed := s.undisturbed(p)
 		call := workload.Call{Strategy: workload.Lock, Keys: []string{"steady"}, Release: unlockAndWait}
@@ -196,15 +197,15 @@ func (s *site) contend(ctx context.Context, id int, current *atomic.Pointer[proc
 		stop()
 		cancel()
 		if err != nil {
-			pause(ctx, time.Second)
+			timing.Sleep(ctx, time.Second)
 		}
 	}
 }
 
-// watch checks now and then that a free key can be had while there is no fault, whatever the
-// operator does, until ctx ends.
+// watch periodically checks that a free key can be locked whenever no fault is active, regardless of
+// what the operator is doing. It runs until ctx is canceled.
 func (s *site) watch(ctx context.Context, r *rand.Rand) {
-	for pause(ctx, upTo(r, 4*time.Second)) {
+	for timing.Sleep(ctx, upTo(r, 4*time.Second)) {
 		p := pick(r, s.processes...).Load()
 		undisturbed := s.undisturbed(p)
 		limited, cancel := context.WithTimeout(context.Background(), slack)
@@ -217,7 +218,8 @@ func (s *site) watch(ctx context.Context, r *rand.Rand) {
 	}
 }
 
-// undisturbed returns what reports whether there has been no fault from now on, and p still runs.
+// undisturbed returns a function that reports whether no fault has been active since this call and p
+// is still running.
 func (s *site) undisturbed(p *process) func() bool {
 	troubles := s.troubles.Load()
 	return func() bool { return troubles%2 == 0 && troubles == s.troubles.Load() && p.replaced.Err() == nil }
@@ -231,8 +233,8 @@ func restartWait(maxTTL time.Duration) time.Duration {
 	return time.Duration(float64(maxTTL+clock.Drift(maxTTL)) / (1 - drift))
 }
 
-// probe checks that every process gets a free key within that time, and so does one that starts
-// now.
+// probe checks that every existing process, and a newly started one, can lock a free key within the
+// given time.
 func (s *site) probe(within time.Duration) {
 	ctx, cancel := context.WithTimeout(context.Background(), within+slack)
 	defer cancel()
@@ -254,7 +256,7 @@ func (s *site) probe(within time.Duration) {
 	all.Wait()
 }
 
-// judge checks exclusion and fences by what the clients saw.
+// judge checks the clients' history for mutual exclusion and increasing fencing tokens.
 func (s *site) judge() {
 	check := func(attempts []history.Attempt, promises ...string) {
 		h := history.History{Attempts: attempts, Drift: clock.Drift(s.maxTTL), Need: map[string]int{"exclusion": 0, "fences": 0}}
@@ -278,7 +280,7 @@ func (s *site) judge() {
 	}
 }
 
-// names returns the last digits of the servers' addresses, for people who read what has happened.
+// names formats the servers for the event log, using the last octet of each address.
 func names(nodes []*memory.Node) string {
 	var digits []string
 	for _, n := range nodes {

@@ -11,14 +11,15 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file has what the small worlds share: services, which are in service_test.go, and races, which
-// are in race_test.go. A storm has all faults at once, so it excuses most lost leases, and rarely
-// lines up three events within milliseconds. A small world has few faults, and is made for one of
-// these two questions.
+// This file contains the code shared by the small simulations: services (service_test.go) and races
+// (race_test.go). A storm injects all kinds of faults at once, so it excuses most lost leases and
+// rarely lines up three events within milliseconds. A small simulation injects few faults, and
+// targets one of these two blind spots.
 
-// newSmallWorld returns a world of new nodes, without processes. Call it inside of a bubble.
-func newSmallWorld(t *testing.T, seed uint64, nodes, replicas int, maxTTL time.Duration) *world {
-	w := &world{t: t, seed: seed, start: time.Now(), maxTTL: maxTTL, listTTL: maxTTL, replicas: replicas, forgets: true, wired: true}
+// newSmallSimulation returns a simulation with new nodes and no processes. It must be called inside a
+// synctest bubble.
+func newSmallSimulation(t *testing.T, seed uint64, nodes, replicas int, maxTTL time.Duration) *simulation {
+	w := &simulation{t: t, seed: seed, start: time.Now(), maxTTL: maxTTL, listTTL: maxTTL, replicas: replicas, forgets: true, wired: true}
 	w.groups = make(map[*memory.Node]*group)
 	for i := range nodes {
 		w.nodes = append(w.nodes, w.newNode(i))
@@ -33,8 +34,8 @@ func newSmallWorld(t *testing.T, seed uint64, nodes, replicas int, maxTTL time.D
 	return w
 }
 
-// launchSmall starts a process with the default NodeTimeout. The first one marks the nodes as new.
-func (w *world) launchSmall(id int, ttl time.Duration) *process {
+// launchSmall starts a process with the default NodeTimeout. The first process initializes the nodes.
+func (w *simulation) launchSmall(id int, ttl time.Duration) *process {
 	cfg := redlock.Config{TTL: ttl.Truncate(time.Millisecond), MaxTTL: w.maxTTL, NodeTimeout: redlock.DefaultNodeTimeout}
 	p := w.open(id, cfg, w.random(1000+uint64(id)))
 	if id == 1 {
@@ -45,8 +46,8 @@ func (w *world) launchSmall(id int, ttl time.Duration) *process {
 	return p
 }
 
-// judgeOnly checks the history for the promises of these names.
-func (w *world) judgeOnly(promises ...string) {
+// judgeOnly checks the history against the named guarantees only.
+func (w *simulation) judgeOnly(promises ...string) {
 	w.tally.simulated = w.now()
 	for _, a := range w.history.Attempts {
 		if a.Error == "" {
@@ -62,14 +63,14 @@ func (w *world) judgeOnly(promises ...string) {
 	}
 }
 
-// checkSmall runs the worlds of the flags, and logs what has happened in them.
+// checkSmall runs the simulations selected by the flags, and logs a summary.
 func (k kind) checkSmall(t *testing.T) {
 	var total tally
 	began := time.Now()
 	for s := *seed; s < *seed+uint64(*seeds); s++ {
 		k.check(t, s, &total)
 	}
-	t.Logf("%d worlds from seed %d, %.1f simulated hours in %v: %d locks, %d lost leases, %d faults, %d late requests, %d tickets delivered twice, %d promises broken; history %s",
+	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d lost leases, %d faults, %d late requests, %d tickets delivered twice, %d promises broken; history %s",
 		*seeds, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.lost, total.faults, total.late, total.twice, len(total.problems), total.digest)
 	holdsUpRequests := k.name != "Calls"
 	if showsEnough := total.locks > 0 && (total.late > 0 || *seeds < 50 || !holdsUpRequests); !showsEnough && !t.Failed() {

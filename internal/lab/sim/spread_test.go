@@ -15,20 +15,21 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/spread/assign"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// tenantPrefix and tenants are what the processes share by Spread. Neither two nor three members
-// can have equally many.
+// tenantPrefix and tenants define the keys that the processes share with Spread. The keys cannot be
+// divided evenly between either two or three participants.
 const tenantPrefix = "tenants/"
 
 var tenants = []string{"a", "b", "c", "d", "e"}
 
 var errTenant = errors.New("the database is away")
 
-// expectWork tells the judge that the processes share the tenants, and how soon after a change each
-// must have its share.
-func (w *world) expectWork(settle time.Duration) {
+// expectWork tells the history checker that the processes share the tenants, and how soon after a
+// change each must hold its share.
+func (w *simulation) expectWork(settle time.Duration) {
 	w.history.Work.Settle = settle
 	for _, tenant := range tenants {
 		w.history.Work.Keys = append(w.history.Work.Keys, tenantPrefix+tenant)
@@ -37,10 +38,10 @@ func (w *world) expectWork(settle time.Duration) {
 	w.history.Need["shares"] = 1
 }
 
-// shareWork lets a process be a member until ctx ends, and each one that replaces it. One that is
-// replaced stays until its locker is closed. Until the world is calm, members also leave and come
-// back.
-func (w *world) shareWork(ctx context.Context, r *rand.Rand, current *atomic.Pointer[process]) {
+// shareWork runs Spread in a process, and in each process that replaces it, until ctx is canceled. A
+// replaced process keeps participating until its locker is closed. While faults are active,
+// participants also leave and rejoin.
+func (w *simulation) shareWork(ctx context.Context, r *rand.Rand, current *atomic.Pointer[process]) {
 	var members sync.WaitGroup
 	defer members.Wait()
 	for ctx.Err() == nil {
@@ -62,11 +63,11 @@ func (w *world) shareWork(ctx context.Context, r *rand.Rand, current *atomic.Poi
 			}
 			cancel()
 		}
-		pause(ctx, upTo(r, time.Second))
+		timing.Sleep(ctx, upTo(r, time.Second))
 	}
 }
 
-// spread is one call of Spread. Until the world is calm, its list may fail or lack a key, and its
+// spread makes one call to Spread. While faults are active, its list may fail or omit a key, and its
 // function may return early.
 func (p *process) spread(ctx context.Context, caller *workload.Client) {
 	lister := caller.Fork().Random
@@ -81,7 +82,7 @@ func (p *process) spread(ctx context.Context, caller *workload.Client) {
 		}
 		return tenants, nil
 	}
-	var failures atomic.Int64 // few, because each doubles the backoff, and three move the key
+	var failures atomic.Int64 // kept low, because each doubles the backoff and three move the key
 	serve := func(ctx context.Context, h *workload.Holding) error {
 		r := h.Random()
 		if p.calm.Load() || r.IntN(3) > 0 {
@@ -101,7 +102,7 @@ func (p *process) spread(ctx context.Context, caller *workload.Client) {
 	}
 	err := caller.Spread(ctx, workload.Member{
 		Prefix: tenantPrefix, List: list, Serve: serve, Linger: 100 * time.Millisecond, Record: record,
-		WarmUp: p.cfg.TTL / 5, // with a whole TTL, a late member would get its share in the calm time
+		WarmUp: p.cfg.TTL / 5, // with a full TTL, a late joiner would get its share only after the storm
 	})
 	if p.closed.Load() && errors.Is(err, redlock.ErrClosed) {
 		return
@@ -111,33 +112,33 @@ func (p *process) spread(ctx context.Context, caller *workload.Client) {
 	}
 }
 
-// serve is the function of a key, until it is told to stop. If the library does not extend its
-// lease, it does so itself.
+// serve works on a key until it is told to stop. With NoRenew, it renews the lease itself.
 func (p *process) serve(ctx context.Context, h *workload.Holding) {
 	for ctx.Err() == nil && h.Lease.Err() == nil {
 		h.Keep(ctx, h.Lease.TTL()/3)
 		if p.cfg.NoRenew {
-			_ = h.Lease.Extend(ctx) // a failure shows when the lease ends
+			_ = h.Lease.Extend(ctx) // a failure surfaces when the lease expires
 		}
 	}
-	if pause(ctx, 1) {
+	if timing.Sleep(ctx, 1) {
 		p.broken("the context of a function of Spread goes on after its lease: %v", h.Lease.Err())
 	}
 }
 
-// Who the members are decides only who tries to lock a key. While the nodes name wrong members,
-// keys go back and forth, and none ever has two owners. Afterwards each member gets its share.
+// The set of participants determines only who tries to lock a key. While the nodes report the wrong
+// participants, keys move back and forth, but no key ever has two owners. Afterwards, each
+// participant gets its share.
 func TestWrongMembers(t *testing.T) {
 	if testing.Short() {
 		t.Skip("simulates much work")
 	}
 	for s := *seed; s < *seed+3; s++ {
 		inBubble(t, func(t *testing.T) {
-			w := newWorld(t, 42*s+5) // with fences, and with a list of nodes that stays
+			w := newSimulation(t, 42*s+5) // a seed with fencing tokens and a fixed list of nodes
 			w.wrongMembers()
 			for _, result := range w.history.Check().Results {
 				if !slices.Contains([]string{"owners", "fences", "served", "shares"}, result.Name) {
-					continue // nobody locks but Spread
+					continue // only Spread takes locks
 				}
 				t.Logf("seed %d: %s: %s", s, result.Name, result.Saw)
 				for _, problem := range result.Problems {
@@ -151,13 +152,13 @@ func TestWrongMembers(t *testing.T) {
 	}
 }
 
-// wrongMembers lets the processes share the tenants on healthy nodes, whose members are wrong for
-// ten times MaxTTL, and then right.
-func (w *world) wrongMembers() {
+// wrongMembers makes the processes share the tenants on healthy nodes, whose participant lists are
+// corrupted for ten times MaxTTL and then left to recover.
+func (w *simulation) wrongMembers() {
 	r := w.random(500)
 	w.calm.Store(true)
 	w.expectWork(2 * w.maxTTL)
-	w.history.Need["owners"] = 4 * len(tenants) // the wrong members have had an effect
+	w.history.Need["owners"] = 4 * len(tenants) // proves that the corruption had an effect
 	ctx, stop := context.WithCancel(context.Background())
 	var members sync.WaitGroup
 	for i, p := range w.processes {
@@ -168,7 +169,7 @@ func (w *world) wrongMembers() {
 		time.Sleep(upTo(r, w.maxTTL/10))
 		falsify := w.falsehood(r)
 		for _, n := range w.nodes {
-			if r.IntN(5) == 0 { // the nodes do not agree either
+			if r.IntN(5) == 0 { // make the nodes disagree with each other too
 				falsify = w.falsehood(r)
 			}
 			falsify(n)
@@ -184,8 +185,8 @@ func (w *world) wrongMembers() {
 	}
 }
 
-// falsehood returns what makes the members on a node wrong in one way.
-func (w *world) falsehood(r *rand.Rand) func(*memory.Node) {
+// falsehood returns a function that corrupts a node's participant list in a randomly chosen way.
+func (w *simulation) falsehood(r *rand.Rand) func(*memory.Node) {
 	const key = "quorumlock:members:" + tenantPrefix
 	which, lasts := r.IntN(100), upTo(r, w.maxTTL/2)
 	ghost := assign.Participant{ID: fmt.Sprint("ghost-", which)}
@@ -195,14 +196,14 @@ func (w *world) falsehood(r *rand.Rand) func(*memory.Node) {
 		}
 	}
 	switch r.IntN(5) {
-	case 0: // each process seems to be alone
+	case 0: // each process appears to be alone
 		return func(n *memory.Node) { n.Del(key) }
-	case 1: // a member is missing
+	case 1: // a participant is missing
 		return func(n *memory.Node) { change(n, func(id string) { n.HDel(key, id) }) }
-	case 2: // a report cannot be read
+	case 2: // a report is malformed
 		return func(n *memory.Node) { change(n, func(id string) { n.HSet(key, id, "nonsense") }) }
 	}
-	return func(n *memory.Node) { // there is a member that takes no key
+	return func(n *memory.Node) { // a phantom participant that takes no keys
 		n.HSet(key, ghost.ID, fmt.Sprint(n.Now().Add(lasts).UnixMicro(), " ", ghost))
 	}
 }

@@ -7,11 +7,12 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// passOn detaches the lease, and lets two processes resume it at the same time: at most one may get
-// it.
+// passOn detaches the lease and has two processes resume the ticket concurrently. At most one may
+// succeed.
 func (c *client) passOn(p *process, before workload.Call, h *workload.Holding) {
 	p.hasTickets.Store(true)
 	ticket, err := h.Detach(context.Background(), 0)
@@ -21,7 +22,7 @@ func (c *client) passOn(p *process, before workload.Call, h *workload.Holding) {
 	if err != nil {
 		return
 	}
-	pause(context.Background(), exponential(c.r, 100*time.Millisecond))
+	timing.Sleep(context.Background(), exponential(c.r, 100*time.Millisecond))
 	rival := c.processes[c.r.IntN(len(c.processes))].Load()
 	rival.hasTickets.Store(true)
 	other := rival.caller(c.id, c.r).Fork()
@@ -36,7 +37,8 @@ func (c *client) passOn(p *process, before workload.Call, h *workload.Holding) {
 	_ = caller.Lock(context.Background(), call)
 }
 
-// resumption returns the call that resumes the ticket of another call, and holds it for a moment.
+// resumption returns a call that resumes the ticket from an earlier call, and holds the lease
+// briefly.
 func resumption(before workload.Call, ticket string) workload.Call {
 	return workload.Call{
 		Strategy: workload.Resume(ticket, before.Strategy.Locks),
@@ -45,14 +47,14 @@ func resumption(before workload.Call, ticket string) workload.Call {
 	}
 }
 
-// errNotSaved is the error of a holder that cannot write its new ticket down.
+// errNotSaved is returned by a holder that cannot save its new ticket.
 var errNotSaved = errors.New("the disk is full")
 
 func failToSave(redlock.Ticket) error { return errNotSaved }
 
-// keepTicket detaches the lease, and does with the ticket what its holder can: it resumes and
-// returns it, extends it, and finally unlocks it. Calls fail by faults, and by contexts that end at
-// once. No failure costs the lock, and no ticket works after the next one.
+// keepTicket detaches the lease and exercises the ticket: it resumes and returns it, extends it, and
+// finally unlocks it. Calls can fail because of faults or very short timeouts. A failure must not
+// lose the lock, and a ticket must not work once it has been replaced.
 func (c *client) keepTicket(p *process, before workload.Call, h *workload.Holding) {
 	p.hasTickets.Store(true)
 	until := time.Now().Add(p.cfg.TTL)
@@ -88,10 +90,10 @@ func (c *client) keepTicket(p *process, before workload.Call, h *workload.Holdin
 	if _, err := p.locker.UnlockTicket(context.Background(), ticket); err == nil {
 		spent = append(spent, ticket)
 	}
-	if len(spent) == 0 || c.forgets || c.replicas > 1 { // old snapshots have old tickets, and so has a replica that lags
+	if len(spent) == 0 || c.forgets || c.replicas > 1 { // old snapshots and lagging replicas can contain old tickets
 		return
 	}
-	// On a slow node, a Resume that overtakes the release would take the key, and put the ticket back.
+	// On a slow node, a Resume that overtakes the release would take the key and restore the ticket.
 	time.Sleep(p.cfg.NodeTimeout)
 	if lease, err := p.locker.Resume(context.Background(), pick(c.r, spent...)); err == nil {
 		c.broken("a used ticket never works again: it gave a lease of %s", lease.Key())
@@ -99,11 +101,11 @@ func (c *client) keepTicket(p *process, before workload.Call, h *workload.Holdin
 	}
 }
 
-// borrow resumes a ticket, and gives the lease back to it. It returns the error of Resume.
+// borrow resumes a ticket and then returns the lease to it. It returns the error from Resume.
 func (c *client) borrow(ctx context.Context, p *process, before workload.Call, t issued) error {
 	call := resumption(before, t.text)
 	call.Release = func(h *workload.Holding) {
-		_ = h.Return(context.Background(), t.until) // what a node has missed comes before the next call
+		_ = h.Return(context.Background(), t.until) // any request that a node missed is sent before the next call
 	}
 	return p.caller(c.id, c.r).Lock(ctx, call)
 }

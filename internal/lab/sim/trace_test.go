@@ -13,28 +13,28 @@ import (
 
 	"github.com/alicebob/miniredis/v2/server"
 
+	"github.com/quorumlock/quorumlock/internal/lab/chance"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
-// This file is for whoever looks for the cause of a failure: it repeats a world, and shows what has
-// happened in it.
+// This file helps debug failures. It replays a simulation and prints what happened in it.
 
 var (
-	order  = flag.Uint64("order", 0, "another number gives the same worlds another order of goroutines")
-	traced = flag.String("key", "", "print what happens to this key in each world")
+	order  = flag.Uint64("order", 0, "another number gives the same simulations another order of goroutines")
+	traced = flag.String("key", "", "print what happens to this key in each simulation")
 )
 
-// replayed is inBubble for the world of a seed. With the overlay of package replay, the seed also
-// decides all that Go leaves to chance.
-func replayed(t *testing.T, seed uint64, world func(*testing.T)) {
-	defer fixChance(t, seed^*order<<40)()
-	inBubble(t, world)
+// replayed is like inBubble, for the simulation with the given seed. With package replay's overlay,
+// the seed also controls all of the Go runtime's nondeterminism.
+func replayed(t *testing.T, seed uint64, simulation func(*testing.T)) {
+	defer chance.Fix(t, seed^*order<<40)()
+	inBubble(t, simulation)
 }
 
-// A seed gives the same history each time, also after other worlds.
+// A seed always produces the same history, even after other simulations have run.
 func TestReplay(t *testing.T) {
-	if !exact {
+	if !chance.Exact {
 		t.Skip("needs the overlay of package replay, which make sim has")
 	}
 	for _, kind := range []kind{storms, operations, services, races, calls} {
@@ -45,15 +45,15 @@ func TestReplay(t *testing.T) {
 	}
 }
 
-// digest returns a hash of all that the clients of a world have seen: times, owners, fences and
-// errors.
-func (w *world) digest() string { return hash(w.history.Attempts, w.steps, w.tally) }
+// digest returns a hash of everything that a simulation's clients observed: times, owners, fencing
+// tokens and errors.
+func (w *simulation) digest() string { return hash(w.history.Attempts, w.steps, w.tally) }
 
 func hash(values ...any) string {
 	return fmt.Sprintf("%.8x", sha256.Sum256(fmt.Append(nil, values...)))
 }
 
-// event is something that has happened in a world.
+// event is an entry in a simulation's event log.
 type event struct {
 	at   time.Duration
 	text string
@@ -61,21 +61,21 @@ type event struct {
 
 func (e event) String() string { return fmt.Sprintf("%.4fs: %s", e.at.Seconds(), e.text) }
 
-// writes records what nodes do with the key of the flag -key. It has a mutex of its own, because
-// nodes call it while a script runs.
+// writes records the nodes' writes to the key selected by the -key flag. It has its own mutex,
+// because nodes update it while a script is running.
 type writes struct {
 	mu     sync.Mutex
 	events []event
 }
 
-// newNode returns the server with that index, which ends with the test.
-func (w *world) newNode(i int) *memory.Node {
+// newNode creates the server with the given index. It is closed when the test finishes.
+func (w *simulation) newNode(i int) *memory.Node {
 	n := memory.New(fmt.Sprintf("10.0.0.%d:6379", i+1))
 	w.t.Cleanup(n.Close)
 	if *traced == "" {
 		return n
 	}
-	// A key's wait queue and readers have names that end with it, and so do messages about it.
+	// The names of a key's wait queue and reader set end with the key, as do notifications about it.
 	isTraced := func(arg string) bool {
 		return arg == *traced || strings.HasSuffix(arg, ":"+*traced) || strings.HasSuffix(arg, " "+*traced)
 	}
@@ -90,9 +90,9 @@ func (w *world) newNode(i int) *memory.Node {
 	return n
 }
 
-// story returns the faults and the steps of a world that has ended, one in a line and in order.
-// With the flag -key, it also has the calls for that key, and what the nodes have done with it.
-func (w *world) story() string {
+// story returns a finished simulation's event log in order, one event per line. With the -key flag,
+// it also includes the calls for that key and the nodes' writes to it.
+func (w *simulation) story() string {
 	events := slices.Clone(w.writes.events)
 	for _, a := range w.history.Attempts {
 		if slices.Contains(a.Keys, *traced) {
@@ -121,14 +121,14 @@ func eventsOf(a history.Attempt) []event {
 	return []event{called, {a.Returned, fmt.Sprintf("%sholds %s, fence %d", who, a.Owner, a.Fence)}, {a.Held().Until, who + ends + a.Owner}}
 }
 
-// kind is a kind of world.
+// kind is a kind of simulation.
 type kind struct {
-	name string // of its test, without "Test"
-	play func(t *testing.T, seed uint64) *world
+	name string // the name of its test, without the "Test" prefix
+	play func(t *testing.T, seed uint64) *simulation
 }
 
-// run plays the world of a seed, and returns it when it has ended.
-func (k kind) run(t *testing.T, seed uint64) (w *world) {
+// run runs the simulation for a seed, and returns it once it has finished.
+func (k kind) run(t *testing.T, seed uint64) (w *simulation) {
 	replayed(t, seed, func(t *testing.T) {
 		defer time.AfterFunc(time.Hour, func() { panic("a call does not return; " + k.again(seed)) }).Stop()
 		w = k.play(t, seed)
@@ -136,10 +136,10 @@ func (k kind) run(t *testing.T, seed uint64) (w *world) {
 	return w
 }
 
-// check runs the world of a seed as a subtest, and adds it to total.
+// check runs the simulation for a seed as a subtest, and adds it to total.
 func (k kind) check(t *testing.T, seed uint64, total *tally) {
 	t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
-		defer func() { // also after t.Fatal
+		defer func() { // runs even after t.Fatal
 			if t.Failed() {
 				t.Log(k.again(seed))
 			}
@@ -157,13 +157,13 @@ func (k kind) check(t *testing.T, seed uint64, total *tally) {
 	})
 }
 
-// again says how to repeat the world of a seed.
+// again returns instructions for rerunning the simulation for a seed.
 func (k kind) again(seed uint64) string {
 	text := fmt.Sprintf("again: make sim TEST=%s SEED=%d SEEDS=1 ORDER=%d\nwith KEY=NAME, it prints the faults, and what happened to that key", k.name, seed, *order)
 	if k.name == "Terms" {
 		text = strings.Replace(text, "SEEDS=1", "TERMS=1", 1)
 	}
-	if !exact {
+	if !chance.Exact {
 		text += "\nthis run had no replay, so the failure may need another ORDER"
 	}
 	return text

@@ -12,34 +12,34 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// trouble is the faults of one episode. They strike all nodes together or each node on its own, and
-// their start is drawn relative to the end of the caller's work. Random faults rarely meet the few
-// milliseconds in which a release is under way otherwise.
+// trouble holds the faults of one episode. They affect either all nodes together or each node
+// separately, and their start times are chosen relative to the end of the caller's work. Purely
+// random faults would rarely hit the few milliseconds during which a release is in flight.
 type trouble struct {
 	// These fields are set by startTrouble.
-	owner     string        // of the lease that is watched; empty if there is none
+	owner     string        // owner of the watched lease; empty if there is none
 	forgets   bool          // nodes may lose the key
 	from      time.Duration // when the first fault begins
 	until     time.Duration // when the last fault ends
-	roundTrip time.Duration // of the slowest node
+	roundTrip time.Duration // round-trip time of the slowest node
 
 	running sync.WaitGroup
 
 	mu     sync.Mutex
-	lacked map[*memory.Node]time.Duration // guarded by mu; when a node last lacked the lease's key
+	lacked map[*memory.Node]time.Duration // guarded by mu; when each node was last missing the lease's key
 }
 
-// mishap is one fault of some nodes.
+// mishap is a single fault that affects one or more nodes.
 type mishap struct {
 	after, lasts time.Duration
-	fault        memory.Fault  // Healthy: the nodes are only slow
-	roundTrip    time.Duration // of nodes that are slow
+	fault        memory.Fault  // Healthy means that the nodes are only slow
+	roundTrip    time.Duration // round-trip time of slow nodes
 	onLink       bool          // only the subject is affected
-	losesKey     bool          // at the end of the fault
+	losesKey     bool          // the key is deleted when the fault ends
 }
 
-// startTrouble draws and starts the faults of the episode. It returns for how long the caller is to
-// work before it makes the call that is tested.
+// startTrouble generates and starts the episode's faults. It returns how long the caller should work
+// before making the call under test.
 func (e *episode) startTrouble(owner string) (work time.Duration) {
 	r, t := e.r, &e.trouble
 	work = usualTrip + upTo(r, pick(r, usualTrip, e.maxTTL, e.maxTTL))
@@ -49,7 +49,7 @@ func (e *episode) startTrouble(owner string) (work time.Duration) {
 	if t.forgets || r.IntN(2) == 0 {
 		groups = slices.Collect(slices.Chunk(e.working, 1))
 	}
-	if t.forgets { // Only a renewal finds out.
+	if t.forgets { // Only a renewal can detect the loss.
 		work += e.maxTTL / 2
 	}
 	for _, nodes := range groups {
@@ -75,7 +75,7 @@ func (e *episode) startTrouble(owner string) (work time.Duration) {
 	return work
 }
 
-// drawMishap returns a fault that is brief, lasts for some retries, or lasts for about one TTL, so
+// drawMishap returns a fault that is brief, lasts for a few retries, or lasts for about one TTL, so
 // that keys expire just before or after it ends.
 func (e *episode) drawMishap(r *rand.Rand) mishap {
 	ttl := e.maxTTL
@@ -92,7 +92,7 @@ func (e *episode) drawMishap(r *rand.Rand) mishap {
 	return m
 }
 
-// strike applies a mishap to nodes, or to the links of p to them, and returns when it is over.
+// strike applies a mishap to nodes, or to p's links to them, and blocks until it is over.
 func (e *episode) strike(m mishap, p *process, nodes []*memory.Node) {
 	e.count(&e.tally.faults)
 	switch {
@@ -127,14 +127,14 @@ func (e *episode) strike(m mishap, p *process, nodes []*memory.Node) {
 	}
 }
 
-// isShortOutage reports whether the trouble is within what docs/safety.md says that a lease and its
-// Unlock survive: 1.5 s with the default TTL.
+// isShortOutage reports whether the faults are within the outage that docs/safety.md guarantees a
+// lease and its Unlock will survive, which is 1.5 s with the default TTL.
 func (e *episode) isShortOutage() bool {
 	t := &e.trouble
 	return t.until-t.from <= 1500*time.Millisecond && e.maxTTL >= redlock.DefaultTTL && !t.forgets && t.roundTrip == 0
 }
 
-// awaitCalm returns when the trouble is over, and pending releases have had time to arrive.
+// awaitCalm blocks until the faults have cleared and pending releases have had time to arrive.
 func (e *episode) awaitCalm() {
 	e.trouble.running.Wait()
 	time.Sleep(e.trouble.roundTrip + settled)
@@ -142,7 +142,7 @@ func (e *episode) awaitCalm() {
 
 func (e *episode) probeInterval() time.Duration { return e.maxTTL / 24 }
 
-// observe records which nodes lack the key of the lease, or may lack it before the next probe.
+// observe records which nodes are missing the lease's key, or may lose it before the next probe.
 func (e *episode) observe() {
 	t := &e.trouble
 	t.mu.Lock()
@@ -157,8 +157,8 @@ func (e *episode) observe() {
 	}
 }
 
-// keptRecently returns the nodes that have stored the key of the lease for so long that an earlier
-// refusal of theirs must not count any more: an open round asks such a node again (R9).
+// keptRecently returns the nodes that have stored the lease's key long enough that an earlier refusal
+// must no longer count, because a round in progress retries such nodes (R9).
 func (e *episode) keptRecently() []*memory.Node {
 	t := &e.trouble
 	t.mu.Lock()

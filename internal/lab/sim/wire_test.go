@@ -11,22 +11,22 @@ import (
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
-// wire has the faults between one process and one node that hit a single dial or a single request.
-// The faults of a [memory.Link] hit all connections alike.
+// wire injects faults that affect a single dial or request between one process and one node. In
+// contrast, a [memory.Link] fault affects all connections equally.
 type wire struct {
-	// dropsDials says that a dial which begins now never gets an answer, as when the address has led
-	// to a machine that is gone.
+	// dropsDials makes new dials hang forever, as if the address pointed to a machine that no longer
+	// exists.
 	dropsDials atomic.Bool
 
 	mu   sync.Mutex
-	trap *trap // guarded by mu; nil: all requests pass
+	trap *trap // guarded by mu; nil if all requests pass through
 }
 
-// trap waits for one request.
+// trap intercepts a single request.
 type trap struct {
-	key    string // that the request must contain; "": any request counts
-	passes int    // how many such requests pass before
-	// spring gets the link that only the request's connection has, before the request is written.
+	key    string // text that the request must contain; "" matches any request
+	passes int    // number of matching requests to let through first
+	// spring is called with the connection's own link before the request is written.
 	spring func(connection *memory.Link)
 }
 
@@ -40,7 +40,7 @@ func (w *wire) setTrap(t *trap) {
 	w.trap = t
 }
 
-// springs returns the trap if the request springs it, and removes the trap then.
+// springs returns the trap and removes it if the request triggers it. Otherwise it returns nil.
 func (w *wire) springs(request []byte) *trap {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -68,7 +68,7 @@ func (w *wire) dial(ctx context.Context, n *memory.Node, process *memory.Link) (
 	return &wiredConn{conn.(socket), w, own}, nil
 }
 
-// wiredConn is a connection whose requests may spring the trap of its wire.
+// wiredConn is a connection whose requests can trigger its wire's trap.
 type wiredConn struct {
 	socket
 	wire *wire

@@ -11,18 +11,19 @@ import (
 	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file has clients that run only around a fault. The site's usual clients are rarely in the
-// state that a fault can harm, at the moment when it comes.
+// This file contains clients that run only around the time of a fault. The site's regular clients are
+// rarely in a vulnerable state at the exact moment that a fault occurs.
 
-// witness is the number of these clients, and of their processes, in the history.
+// witness is the ID of these clients and their processes in the history.
 const witness = 10
 
-// deliverTwice makes a ticket, and gives it to two workers, as a queue does that delivers at least
-// once. The first one begins within a second. The second one tries again and again for as long as
-// the first one's lease may last. The history shows whether they hold the key together.
+// deliverTwice creates a ticket and delivers it to two workers, like an at-least-once queue. The
+// first worker starts within a second. The second keeps retrying for as long as the first one's lease
+// may last. The history shows whether they ever hold the key at the same time.
 func (s *site) deliverTwice() {
 	key, ctx := fmt.Sprint("twice/", s.now()), context.Background()
 	maker := s.launch(witness, s.r)
@@ -48,9 +49,9 @@ func (s *site) deliverTwice() {
 	}
 }
 
-// holdBarely lets a process that does not extend its lease lock a key for MaxTTL, on a bare majority
-// that n is part of. Another process wants the key meanwhile. It gets the key too early if n forgets
-// it, and then waits for less than MaxTTL.
+// holdBarely makes a process lock a key for MaxTTL without renewal, on a bare majority that includes
+// n. Meanwhile, another process keeps trying to lock the key. It would succeed too early if n lost
+// the key and then waited for less than MaxTTL.
 func (s *site) holdBarely(n *memory.Node) {
 	key, ttl := fmt.Sprint("bare/", s.now()), s.listTTL
 	holder := s.open(witness, redlock.Config{TTL: ttl, MaxTTL: ttl, NodeTimeout: timeout, NoRenew: true}, s.r)
@@ -79,17 +80,17 @@ func (s *site) holdBarely(n *memory.Node) {
 	})
 }
 
-// insist repeats a call with random pauses of that mean, until it succeeds or the limit is reached.
+// insist retries a call, with random pauses of the given mean, until it succeeds or limit elapses.
 func insist(p *process, r *rand.Rand, call workload.Call, limit, mean time.Duration) {
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
-	for p.caller(p.id, r).Lock(ctx, call) != nil && pause(ctx, exponential(r, mean)) {
+	for p.caller(p.id, r).Lock(ctx, call) != nil && timing.Sleep(ctx, exponential(r, mean)) {
 	}
 }
 
-// slowWriters is a fault: clients with a long NodeTimeout make tickets over a bad network, while
-// doctor runs with a short one. For a while, the nodes show what looks like the rest of a used
-// ticket.
+// slowWriters is a fault in which clients with a long NodeTimeout create tickets over a bad network,
+// while doctor runs with a short timeout. For a while, the nodes appear to store the leftovers of a
+// used ticket.
 func (s *site) slowWriters() bool {
 	if len(s.given) < 3 {
 		return false

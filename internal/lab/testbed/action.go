@@ -16,7 +16,7 @@ type action struct {
 	inject, undo func(ctx context.Context) error
 }
 
-// each calls do for all actions at once, with 30 s for all.
+// each calls do for all actions concurrently, with a shared timeout of 30 s.
 func each(actions []action, do func(context.Context, action) error) error {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), 30*time.Second, errors.New("timed out after 30s"))
 	defer cancel()
@@ -65,7 +65,7 @@ func nodeAction(n *Node, f Fault) action {
 	}
 }
 
-// shardAction returns what a fault does that only nodes with replicas have.
+// shardAction returns the action of a fault that requires replicas.
 func shardAction(s *shard, kind FaultKind) action {
 	switch kind {
 	case KillReplica:
@@ -82,7 +82,7 @@ func shardAction(s *shard, kind FaultKind) action {
 	}
 }
 
-// serverAction returns what a fault of its machine does to a server.
+// serverAction returns what a fault on a machine does to one of its servers.
 func serverAction(s *Server, f Fault) action {
 	switch f.Kind {
 	case Kill:
@@ -107,6 +107,11 @@ func victimAction(w Victim, f Fault) action {
 	switch f.Kind {
 	case Kill:
 		return action{inject: func(context.Context) error { return w.Kill() }}
+	case Cut:
+		return action{
+			inject: func(context.Context) error { return w.SetCut(true) },
+			undo:   func(context.Context) error { return w.SetCut(false) },
+		}
 	case Slow:
 		delay, _ := time.ParseDuration(f.Value)
 		return action{

@@ -5,8 +5,8 @@ import (
 	"syscall"
 )
 
-// bind makes a command that has not started yet die with this process, and keeps it out of the
-// terminal's process group, so that ^C reaches this process alone.
+// bind configures cmd, before it is started, to die with this process. It also gives cmd its own
+// process group, so that ^C reaches only this process.
 func bind(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }

@@ -8,9 +8,9 @@ import (
 	"syscall"
 )
 
-// This file has helpers for all child processes. bind_*.go ties them to this process.
+// This file contains helpers for all child processes. bind_*.go ties their lifetime to this process.
 
-// killGroup kills a process that was bound, and what it has started.
+// killGroup kills the process group of a command that was passed to bind.
 func killGroup(cmd *exec.Cmd) error {
 	if err := syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL); !errors.Is(err, syscall.ESRCH) {
 		return err
@@ -18,7 +18,7 @@ func killGroup(cmd *exec.Cmd) error {
 	return nil
 }
 
-// lastLine is what an error shows of the output of a process.
+// lastLine returns the last line of a process's output, for use in an error message.
 func lastLine(out string) string {
 	lines := strings.Split(strings.TrimSpace(out), "\n")
 	return cmp.Or(lines[len(lines)-1], "no output")

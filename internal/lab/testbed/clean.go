@@ -16,28 +16,28 @@ import (
 	"github.com/quorumlock/quorumlock/internal/parallel"
 )
 
-// label is on every container of ours. Its value is the machine's name and the directory of the
-// run: HOST:/tmp/quorumlock-1.
+// label marks all our containers. Its value is the host name and the run's directory, such as
+// HOST:/tmp/quorumlock-1.
 const label = "quorumlock"
 
-// ownedDir makes a temporary directory that Clean removes when this process has ended, or has
-// closed lock, the descriptor of a locked file in it.
+// ownedDir creates a temporary directory. lock is the descriptor of a locked file in it. Clean removes
+// the directory once this process has exited or closed lock.
 func ownedDir() (dir string, lock int, err error) {
 	dir, err = os.MkdirTemp("", "quorumlock-")
 	if err == nil {
-		dir, err = filepath.Abs(dir) // for processes with another working directory
+		dir, err = filepath.Abs(dir) // for processes with a different working directory
 	}
 	if err != nil {
 		return "", 0, err
 	}
 	name := filepath.Join(dir, "lock")
-	// No os.File, which would be closed when nothing refers to it.
+	// An os.File would be closed when it is garbage collected.
 	lock, err = syscall.Open(name+".new", syscall.O_CREAT|syscall.O_RDWR|syscall.O_CLOEXEC, 0o600)
 	if err == nil {
 		err = syscall.Flock(lock, syscall.LOCK_EX)
 	}
 	if err == nil {
-		err = os.Rename(name+".new", name) // Clean sees the file when it is locked
+		err = os.Rename(name+".new", name) // Clean must not see the file before it is locked
 	}
 	if err != nil {
 		return "", 0, errors.Join(err, os.RemoveAll(dir))
@@ -45,7 +45,7 @@ func ownedDir() (dir string, lock int, err error) {
 	return dir, lock, nil
 }
 
-// abandoned reports whether the process that made a directory has ended.
+// abandoned reports whether the process that created a directory has exited.
 func abandoned(dir string) bool {
 	fd, err := syscall.Open(filepath.Join(dir, "lock"), syscall.O_RDWR|syscall.O_CLOEXEC, 0)
 	if err != nil {
@@ -55,14 +55,15 @@ func abandoned(dir string) bool {
 	return syscall.Flock(fd, syscall.LOCK_EX|syscall.LOCK_NB) == nil
 }
 
-// abandonedContainer reports whether a process of this machine has made a container, and has ended.
+// abandonedContainer reports whether a container was created by a process on this machine that has
+// exited.
 func abandonedContainer(c docker.APIContainers) bool {
 	host, dir, _ := strings.Cut(c.Labels[label], ":")
 	here, _ := os.Hostname()
 	if host != here || !abandoned(dir) {
 		return false
 	}
-	if _, err := os.Stat(dir); err != nil { // its process may have another /tmp, and run for a day
+	if _, err := os.Stat(dir); err != nil { // its owner may be using a different /tmp, and may run for a day
 		return time.Since(time.Unix(c.Created, 0)) >= 25*time.Hour
 	}
 	return true

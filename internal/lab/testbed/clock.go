@@ -16,23 +16,23 @@ import (
 	"time"
 )
 
-// clockSource is a library in C that answers for the C library's calls that read the time of day.
+// clockSource is a C library that intercepts libc's calls for the time of day.
 //
 //go:embed clock/shift.c
 var clockSource string
 
-// Clock is the time of day as one node reads it. It can be set while the node runs, and survives
-// the node's restarts. It is safe for concurrent use.
+// Clock is one node's wall clock. It can be set while the node runs, and survives the node's restarts.
+// It is safe for concurrent use.
 type Clock struct {
 	mu    sync.Mutex // guards the fields below
-	file  *os.File   // that the library reads; see clock/shift.c
+	file  *os.File   // read by the preloaded library; see clock/shift.c
 	seq   uint64
-	base  int64 // a reading of the true clock, in ns
-	shown int64 // what the node read then, in ns
+	base  int64 // a reading of the real clock, in ns
+	shown int64 // the node's time at base, in ns
 	rate  float64
 }
 
-// buildClocks compiles the library into dir, in which each server has a directory of its own.
+// buildClocks compiles the library into dir, the parent of the servers' directories.
 func buildClocks(ctx context.Context, dir string) error {
 	compiler, err := exec.LookPath("cc")
 	if err != nil || runtime.GOOS != "linux" {
@@ -55,8 +55,8 @@ func newClock(path string) (*Clock, error) {
 	return c, c.Step(0)
 }
 
-// env makes a server read this clock. The server starts in its own directory, because a path in
-// LD_PRELOAD ends at a blank.
+// env returns the variables that make a server read this clock. The library's path is relative to the
+// server's directory, because LD_PRELOAD cannot contain spaces.
 func (c *Clock) env() []string {
 	return []string{"LD_PRELOAD=../shift.so", "QUORUMLOCK_CLOCK=" + c.file.Name()}
 }
@@ -64,10 +64,10 @@ func (c *Clock) env() []string {
 // Step sets the clock forward, or back when by is negative.
 func (c *Clock) Step(by time.Duration) error { return c.change(func() { c.shown += int64(by) }) }
 
-// Rate makes the clock run that many times as fast as the true one, from now on.
+// Rate makes the clock run at a multiple of the true rate from now on.
 func (c *Clock) Rate(rate float64) error { return c.change(func() { c.rate = rate }) }
 
-// change writes the clock into the file, whose readers wait while its first number is odd.
+// change updates the clock's file. The file is a seqlock: readers wait while its first number is odd.
 func (c *Clock) change(do func()) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()

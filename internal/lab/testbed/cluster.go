@@ -10,16 +10,17 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
-// This file is the layout Cluster.
+// This file implements the Cluster layout.
 
 const (
 	clusterShards = 3
 	clusterSlots  = 16384
 )
 
-// clusterSize returns how many servers the cluster has.
+// clusterSize returns the number of servers in the cluster.
 func (s Spec) clusterSize() int {
 	size := clusterShards * (1 + s.Replicas())
 	if s.has(Migration) {
@@ -56,7 +57,7 @@ func (b builder) cluster(ctx context.Context) (shards []*shard, err error) {
 	return shards, nil
 }
 
-// withBus completes the file of a cluster's server: it gets a free port for the cluster's bus.
+// withBus adds a free port for the cluster bus to a server's configuration.
 func withBus(s *Server, conf string) (string, error) {
 	bus, err := FreePort()
 	if err != nil {
@@ -82,8 +83,8 @@ func (s *shard) attachReplicas(ctx context.Context) error {
 	return nil
 }
 
-// writeOnce sends a write to the replicas of a new shard. CLUSTER SLOTS leaves out a replica that has
-// got nothing yet, and an idle master sends its first ping after 10 s.
+// writeOnce sends a write to the replicas of a new shard. CLUSTER SLOTS omits a replica that has not
+// received anything yet, and an idle master sends its first ping only after 10 s.
 func (s *shard) writeOnce(ctx context.Context) error {
 	master := s.servers[0]
 	return await(ctx, func() error {
@@ -94,7 +95,7 @@ func (s *shard) writeOnce(ctx context.Context) error {
 	})
 }
 
-// form shares the slots evenly among the first servers, and has all servers meet.
+// form divides the slots evenly among the first servers, and introduces all servers to each other.
 func form(ctx context.Context, servers []*Server) error {
 	var errs []error
 	for i, s := range servers {
@@ -110,7 +111,7 @@ func form(ctx context.Context, servers []*Server) error {
 	return errors.Join(errs...)
 }
 
-// clusterSlot is the manager of a shard in a cluster: the slot of its node's hash tag.
+// clusterSlot implements manager for a cluster shard. Its value is the slot of the node's hash tag.
 type clusterSlot int
 
 func (slot clusterSlot) topology(ctx context.Context, authority *Server) (seen topology, err error) {
@@ -136,9 +137,9 @@ func (clusterSlot) failOver(ctx context.Context, s *shard, master *Server) error
 	return s.replicaOf(master).Command(ctx, "CLUSTER", "FAILOVER").Err()
 }
 
-// moveSlot moves the slot of the shard's node to the master of another shard, or back to its own,
-// as redis-cli --cluster reshard does. It stops for a second when some keys are moved, so that
-// clients meet a slot that is in two places.
+// moveSlot moves the slot of the shard's node to another shard's master, or back to its own, as
+// redis-cli --cluster reshard does. It pauses for a second after the first few keys, so that clients
+// encounter a slot that is split between two servers.
 func (s *shard) moveSlot(ctx context.Context, home *shard) error {
 	slot := int(s.manager.(clusterSlot))
 	from, err := s.awaitMaster(ctx)
@@ -163,20 +164,20 @@ func (s *shard) moveSlot(ctx context.Context, home *shard) error {
 	if _, err := migrate(ctx, slot, 3, from, to); err != nil {
 		return err
 	}
-	_ = Sleep(ctx, time.Second) // if ctx has ended, the next command says so
+	timing.Sleep(ctx, time.Second) // if ctx is done, the next command fails
 	for moved := 1; moved > 0; {
 		if moved, err = migrate(ctx, slot, 100, from, to); err != nil {
 			return err
 		}
 	}
-	// The new owner comes first: otherwise the two could send clients to each other.
+	// Update the new owner first. Otherwise the two could redirect clients to each other.
 	if err := to.Command(ctx, "CLUSTER", "SETSLOT", slot, "NODE", toID).Err(); err != nil {
 		return err
 	}
 	return from.Command(ctx, "CLUSTER", "SETSLOT", slot, "NODE", toID).Err()
 }
 
-// migrate moves some keys of a slot, and returns how many it has found.
+// migrate moves up to most keys of a slot, and returns how many it found.
 func migrate(ctx context.Context, slot, most int, from, to *Server) (int, error) {
 	keys, err := from.Command(ctx, "CLUSTER", "GETKEYSINSLOT", slot, most).Slice()
 	if err != nil || len(keys) == 0 {

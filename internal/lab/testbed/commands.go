@@ -10,7 +10,7 @@ import (
 	"strconv"
 )
 
-// commands is a node that the user's commands kill and start.
+// commands is a node that is killed and started by user-supplied commands.
 type commands struct {
 	nodes  Existing
 	number int
@@ -23,9 +23,8 @@ func (c *commands) start(ctx context.Context, _ Data) error {
 	return c.run(ctx, c.nodes.StartCommand)
 }
 
-// run runs a command and kills it, with all that it started, when ctx ends. The output goes to a
-// file, because a server that the command leaves running may go on writing: cmd.Run would wait for
-// the end of a pipe.
+// run runs a command, and kills its process group when ctx is done. The output goes to a file, because
+// cmd.Run would wait for a pipe to be closed by any server that the command leaves running.
 func (c *commands) run(ctx context.Context, command string) error {
 	output, err := os.CreateTemp("", "quorumlock-command-")
 	if err != nil {

@@ -8,23 +8,23 @@ import (
 	"github.com/quorumlock/quorumlock/docs"
 )
 
-// This file has the configuration of servers with replicas: the defaults of Redis, and the lines
-// that docs/deploy.md tells its readers to write. A setting that only the test bed had would hide
-// what happens on the servers of users. So the bed adds nothing but addresses, and what a [Variant]
-// stands for.
+// This file configures servers with replicas, using Redis's defaults plus the lines in docs/deploy.md. A
+// setting that only the test bed used could hide problems that users would have, so it adds only
+// addresses and the settings of a [Variant].
 
-// The first lines of the manual's files.
+// The first lines of the manual's configuration files.
 const (
 	groupConf    = "# redis.conf with Sentinel"
 	sentinelConf = "# sentinel.conf"
 	clusterConf  = "# redis.conf in a cluster"
 )
 
-// confFile is the name of a server's file. Sentinels rewrite their own, and have the servers do so.
+// confFile is the name of a server's configuration file. Sentinels rewrite their own, and make the
+// servers rewrite theirs.
 const confFile = "redis.conf"
 
-// login is a user of the manual's files, which the servers and the Sentinels have alike. The zero
-// value is no login.
+// login is a user that the manual defines on both the servers and the Sentinels. The zero value means no
+// authentication.
 type login struct{ user, password string }
 
 var (
@@ -32,7 +32,7 @@ var (
 	clientLogin = login{"locks", "PASSWORD"}
 )
 
-// login returns l, if the servers of this spec have the manual's users.
+// login returns l if this spec's servers have the manual's ACL users, and no credentials otherwise.
 func (s Spec) login(l login) login {
 	if s.Layout == Independent || s.has(NoLogins) {
 		return login{}
@@ -45,8 +45,8 @@ var (
 	loginLine   = regexp.MustCompile(`(?m)^(user|masteruser|masterauth|sentinel (auth|sentinel)-(user|pass)) .*\n`)
 )
 
-// conf returns the file of the manual that begins with a title, without the server's own address.
-// Clients may lock every key.
+// conf returns the manual's configuration file that starts with title, without the server's own address.
+// It allows clients to lock any key.
 func (s Spec) conf(title string) (string, error) {
 	_, rest, found := strings.Cut(docs.Deploy, "```conf\n"+title+"\n")
 	if !found {

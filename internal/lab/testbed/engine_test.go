@@ -4,6 +4,8 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
@@ -45,5 +47,41 @@ func TestEngineFollowsDockerContext(t *testing.T) {
 		if !errors.Is(err, ErrMissing) || !strings.Contains(err.Error(), c.want) || !strings.Contains(err.Error(), "set DOCKER_HOST") {
 			t.Errorf("%+v: got %v", c, err)
 		}
+	}
+}
+
+// An engine on another host is not chosen by default. The check needs only its address.
+func TestRemoteEngineIsNotChosen(t *testing.T) {
+	for host, want := range map[string]error{
+		"tcp://docker:2375": errRemoteEngine, "tcp://127.0.0.1:2375": nil, "tcp://localhost:2375": nil, "unix:///run/docker.sock": nil,
+	} {
+		t.Setenv("DOCKER_HOST", host)
+		if err := checkLocalEngine(); !errors.Is(err, want) {
+			t.Errorf("%s: got %v, want %v", host, err, want)
+		}
+	}
+}
+
+// In a dev container, the engine's socket is local but its published ports are not. This fake engine
+// claims to run every container, and opens no port.
+func TestEngineWithoutLocalPorts(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for a port for seconds")
+	}
+	fake := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		const log, stdout = "Ready to accept connections\n", 1
+		switch {
+		case strings.HasSuffix(r.URL.Path, "/logs"):
+			w.Write(append([]byte{stdout, 0, 0, 0, 0, 0, 0, byte(len(log))}, log...))
+		case strings.HasSuffix(r.URL.Path, "/containers/json"):
+			fmt.Fprint(w, "[]")
+		default:
+			fmt.Fprint(w, `{"Id": "1", "ApiVersion": "1.41", "NetworkSettings": {}}`)
+		}
+	}))
+	defer fake.Close()
+	t.Setenv("DOCKER_HOST", strings.Replace(fake.URL, "http", "tcp", 1))
+	if _, err := Start(t.Context(), Spec{Kind: Docker, Nodes: 1}); !errors.Is(err, errRemoteEngine) {
+		t.Errorf("got %v", err)
 	}
 }

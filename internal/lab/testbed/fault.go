@@ -9,47 +9,50 @@ import (
 	"time"
 )
 
-// FaultKind is what goes wrong.
+// FaultKind is a type of fault.
 type FaultKind string
 
 const (
-	Kill        FaultKind = "kill"         // by SIGKILL; then started again, with its data or "empty"
+	Kill        FaultKind = "kill"         // SIGKILL, then a restart with its data or "empty"
 	Pause       FaultKind = "pause"        // hangs with open connections
-	Flush       FaultKind = "flush"        // deletes all keys, at once
-	Cut         FaultKind = "cut"          // connections are closed and refused; the node goes on
+	Flush       FaultKind = "flush"        // deletes all keys
+	Cut         FaultKind = "cut"          // connections are closed and refused, while the target keeps running
 	BlackHole   FaultKind = "black-hole"   // all bytes are lost; connections stay open
 	DropReplies FaultKind = "drop-replies" // requests arrive, replies are lost
-	Slow        FaultKind = "slow"         // every round trip takes longer: to a node, or of a client
-	ClockStep   FaultKind = "clock-step"   // forward or back, and set right at the end
-	ClockRate   FaultKind = "clock-rate"   // too fast or slow; what it is off by then stays
-	Nodes       FaultKind = "nodes"        // an operator makes these the nodes; at 0s: the first ones
+	Slow        FaultKind = "slow"         // adds latency to a node's or a client's round trips
+	ClockStep   FaultKind = "clock-step"   // steps the clock, and steps it back at the end
+	ClockRate   FaultKind = "clock-rate"   // changes the clock's rate; the accumulated offset remains
+	Nodes       FaultKind = "nodes"        // an operator sets the list of nodes; at 0s, the initial list
 
-	// These are for nodes with replicas, of which Kill, Pause and Flush hit the master.
-	KillReplica FaultKind = "kill-replica" // by SIGKILL; then started again
-	Failover    FaultKind = "failover"     // an operator has a replica promoted, while the master runs
+	// These require nodes with replicas, where Kill, Pause and Flush hit the master.
+	KillReplica FaultKind = "kill-replica" // SIGKILL, then a restart
+	Failover    FaultKind = "failover"     // an operator promotes a replica while the master is running
 	Isolate     FaultKind = "isolate"      // the master reaches no other server; clients still reach it
 	Move        FaultKind = "move"         // the node's slot moves to another shard, and back at the end
 
-	// PlannedFailover is what redlock failover does, and takes Sentinels.
+	// PlannedFailover runs redlock failover, and requires Sentinel.
 	PlannedFailover FaultKind = "planned-failover"
 )
 
-// FaultForm is how a fault is written, for errors.
+// FaultForm describes the syntax of a fault, for error messages.
 const FaultForm = "KIND:TARGET[:VALUE]@START[+LENGTH][/EVERY], such as kill:2@5s+3s"
 
-// Fault is one thing that goes wrong, once or repeatedly.
+// Fault is a fault that occurs once or repeatedly.
 type Fault struct {
 	Kind FaultKind
-	// Target is how many nodes: "2", "minority", "majority" or "all"; or which one: "#3" or "next".
-	// For Nodes it is a list: "1-3". It may also be "client", "holder" or "operator".
+	// Target is a number of nodes ("2", "minority", "majority" or "all") or a particular node ("#3" or
+	// "next"). For Nodes it is a range such as "1-3". It may also be "client", "holder" or "operator".
 	Target string
-	Value  string // of Slow "20ms", ClockStep "-2s", ClockRate "1.08", Kill "empty" or nothing
+	Value  string // such as "20ms" for Slow, "-2s" for ClockStep, "1.08" for ClockRate, or "empty" for Kill
 	Start  time.Duration
-	Length time.Duration // 0: until the end
-	Every  time.Duration // from one start to the next; 0: once
+	Length time.Duration // 0 means until the end of the run
+	Every  time.Duration // interval between starts; 0 means once
+	// Adaptive lets a fault that targets a holder follow the service's pace rather than the schedule. It
+	// waits for the previous holder fault, and its victim may be a [Timekeeper] that overrides Length.
+	Adaptive bool
 }
 
-// ParseFault reads a fault in the form of FaultForm.
+// ParseFault parses a fault in the syntax of FaultForm.
 func ParseFault(s string) (Fault, error) {
 	f, err := parseFault(s)
 	if err == nil {
@@ -88,7 +91,7 @@ func parseFault(s string) (f Fault, err error) {
 	return f, err
 }
 
-// String is the fault as ParseFault reads it.
+// String returns the fault in the syntax of ParseFault.
 func (f Fault) String() string {
 	s := string(f.Kind) + ":" + f.Target
 	if f.Value != "" {
@@ -107,18 +110,19 @@ func (f Fault) String() string {
 // MarshalText implements encoding.TextMarshaler.
 func (f Fault) MarshalText() ([]byte, error) { return []byte(f.String()), nil }
 
-// check reports what is wrong with a fault, whatever the nodes are.
+// check returns an error if the fault is invalid on any nodes.
 func (f Fault) check() error {
 	if err := f.checkValue(); err != nil {
 		return err
 	}
 	client := f.HitsClient()
 	slowed := f.Kind == Slow && f.Target == "client"
+	cut := f.Kind == Cut && f.Target == "holder"
 	stopped := f.Value == "" && (f.Kind == Pause || f.Kind == Kill)
 	lastsUntilRepeated := !f.instant() && (f.Length == 0 || f.Length >= f.Every)
 	switch {
-	case client && !slowed && !stopped:
-		return errors.New("only pause, kill and slow:client can target a process")
+	case client && !slowed && !cut && !stopped:
+		return errors.New("only pause, kill, cut:holder and slow:client can target a process")
 	case f.instant() && f.Length > 0:
 		return fmt.Errorf("%s:%s is instantaneous and takes no +LENGTH", f.Kind, f.Target)
 	case f.Every > 0 && lastsUntilRepeated:
@@ -130,7 +134,7 @@ func (f Fault) check() error {
 	return err
 }
 
-// checkValue returns an error unless the kind is known, and has the value that it needs.
+// checkValue returns an error if the kind is unknown or lacks a required value.
 func (f Fault) checkValue() error {
 	switch f.Kind {
 	case Kill:
@@ -155,8 +159,7 @@ func (f Fault) checkValue() error {
 	return nil
 }
 
-// Configuration returns the nodes that the deployment has after a fault of the kind Nodes, counted
-// from 0.
+// Configuration returns the deployment's nodes after a Nodes fault, numbered from 0.
 func (f Fault) Configuration() (nodes []int) {
 	var first, last int
 	_, _ = fmt.Sscanf(f.Target, "%d-%d", &first, &last)
@@ -203,8 +206,8 @@ func (f Fault) HitsClient() bool {
 	return f.Target == "client" || f.Target == "holder" || f.Target == "operator"
 }
 
-// instant reports whether there is nothing to undo: a client that was killed stays dead, and a list
-// of nodes stays, as does a new master.
+// instant reports whether the fault has nothing to undo. A killed client stays dead, and a new list of
+// nodes or a new master remains.
 func (f Fault) instant() bool {
 	return slices.Contains([]FaultKind{Flush, Nodes, Failover, PlannedFailover}, f.Kind) || (f.Kind == Kill && f.HitsClient())
 }
@@ -221,13 +224,13 @@ func (f Fault) replacesMaster() bool {
 	return slices.Contains([]FaultKind{Kill, Pause, Failover, Isolate}, f.Kind)
 }
 
-// hitsMachine reports whether the fault reaches all servers on the machine of a master.
+// hitsMachine reports whether the fault affects all servers on a master's machine.
 func (f Fault) hitsMachine() bool {
 	return !f.HitsClient() && slices.Contains([]FaultKind{Kill, Pause, Isolate}, f.Kind)
 }
 
-// part names the part of a node that a fault changes; "" if it hits a client. Faults of different
-// parts can coincide.
+// part names the part of a node that a fault changes, or "" if it hits a client. Faults on different
+// parts can overlap.
 func (f Fault) part() string {
 	if f.HitsClient() {
 		return ""

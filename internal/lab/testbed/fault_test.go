@@ -19,7 +19,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
-// A fault that was parsed is written as it was.
+// A parsed fault formats back to its original text.
 func TestParseFault(t *testing.T) {
 	for _, s := range []string{
 		"kill:2@5s+3s", "kill:1:empty@5s", "pause:minority@10s+5s", "slow:#3:20ms@0s", "kill:next@1s+1s/5s", "flush:all@1s/2s",
@@ -47,7 +47,7 @@ func TestParseFault(t *testing.T) {
 		"slow:1:-20ms@5s":   "slow:1:20ms@5s",
 		"clock-rate:1:0@5s": "factor",
 		"flush:1@5s+1s":     "no +LENGTH",
-		"cut:client@5s":     "only pause, kill and slow:client",
+		"cut:client@5s":     "only pause, kill, cut:holder and slow:client",
 		"kill:1@1s/2s":      "needs a +LENGTH",
 		"kill:client@1s+1s": "no +LENGTH",
 		"kill:1@1s+2s/2s":   "shorter",
@@ -71,8 +71,8 @@ func parse(t *testing.T, texts ...string) (faults []Fault) {
 	return faults
 }
 
-// The seed alone decides which nodes are hit. Two faults never change the same part of a node at
-// one time.
+// The seed alone determines which nodes are targeted. Two faults never affect the same part of a node
+// at the same time.
 func TestPlan(t *testing.T) {
 	faults := parse(t, "kill:2@1s+5s", "pause:minority@2s+1s", "slow:all:1ms@0s", "kill:next@8s+1s/2s", "flush:#5@15s")
 	c := start(t, Spec{Kind: Embedded, Nodes: 5, Faults: faults})
@@ -120,7 +120,7 @@ func TestPlan(t *testing.T) {
 	}
 }
 
-// Faults come in time, are told of, and are undone when the run ends before them.
+// Faults start on time, are reported, and are undone if the run ends first.
 func TestInject(t *testing.T) {
 	faults := parse(t, "kill:#1@0s", "pause:#2@0s", "cut:#3@0s", "black-hole:#4@0s", "kill:#5@20ms+10ms", "kill:#5@1h+1s")
 	c := start(t, Spec{Kind: Embedded, Nodes: 5, Faults: faults})
@@ -136,7 +136,7 @@ func TestInject(t *testing.T) {
 		if last[i.Fault.String()] = i; i.Active.IsZero() || !i.Stopping.IsZero() && i.Fault.Length == 0 {
 			return
 		}
-		if active++; active < 7 { // of four faults until the end, and of a short one: there, ending, over
+		if active++; active < 7 { // four open-ended faults report once each, and the short one three times
 			return
 		}
 		cancel()
@@ -161,7 +161,7 @@ func TestInject(t *testing.T) {
 	}
 }
 
-// A link is slow, loses all bytes or the replies alone, and is then as good as before.
+// A link can be slow, drop all bytes or drop only replies, and then recovers fully.
 func TestLink(t *testing.T) {
 	c := start(t, Spec{Kind: Embedded, Nodes: 1, Proxied: true})
 	n := c.Nodes()[0]
@@ -201,8 +201,8 @@ func TestLink(t *testing.T) {
 // workerVariable makes this test binary a worker.
 const workerVariable = "QUORUMLOCK_TEST_WORKER"
 
-// beWorker sends back its task and all that it receives. The task "fail" makes it fail, "hang"
-// makes it ignore the end.
+// beWorker echoes its task and every later message. The task "fail" makes it fail, and "hang" makes it
+// ignore the end of its input.
 func beWorker() {
 	pipe := NewPipe(os.Stdin, os.Stdout)
 	task := ""
@@ -242,7 +242,7 @@ func receive(t *testing.T, w *Worker) (message string) {
 	return message
 }
 
-// A worker exchanges messages until it is told to stop, and its end says whether it did its task.
+// A worker exchanges messages until it is told to stop, and its exit status shows whether it succeeded.
 func TestWorker(t *testing.T) {
 	for task, want := range map[string]string{"work": "", "fail": "worker 1 failed (exit status 1): redlock: no nodes", "hang": "did not finish in time"} {
 		t.Run(task, func(t *testing.T) {
@@ -270,7 +270,7 @@ func TestWorker(t *testing.T) {
 	}
 }
 
-// client is the only one.
+// client implements Clients for a single worker.
 type client struct{ *Worker }
 
 func (c client) Find(context.Context, Fault) (Victim, string) { return c.Worker, c.Name }
@@ -278,7 +278,7 @@ func (client) Ready(context.Context)                          {}
 func (client) Change(context.Context, []int) error            { return nil }
 func (client) FailOver(context.Context) error                 { return nil }
 
-// A fault stops a client for a while, or kills it.
+// A fault pauses or kills a client.
 func TestFaultsOfClients(t *testing.T) {
 	c, w := start(t, Spec{Kind: Embedded, Nodes: 1}), work(t, "work")
 	plan, err := c.Plan(parse(t, "pause:holder@0s+100ms", "kill:client@150ms"), time.Second, 1)
@@ -313,13 +313,13 @@ func TestAttach(t *testing.T) {
 	t.Setenv("SAID", file)
 	told := make(chan os.Signal, 1)
 	signal.Notify(told, syscall.SIGUSR1)
-	go func() { // does what the commands say
+	go func() { // simulates the effect of the commands
 		<-told
 		_ = own.nodes[0].Kill(t.Context())
 		<-told
 		_ = own.nodes[0].Start(t.Context(), Keep)
 	}()
-	tunnel, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections also while the node is dead
+	tunnel, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections even while the node is dead
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -345,7 +345,8 @@ func TestAttach(t *testing.T) {
 	if want := "kill 1 " + tunnel.Addr().String() + "\nstart 1\n"; err != nil || string(said) != want {
 		t.Errorf("got the commands %q, %v; want %q", said, err, want)
 	}
-	// A command that kills nothing is no fault, and a node that something else starts is none either.
+	// A command that kills nothing does not count as a fault, and neither does a node that something
+	// else restarts.
 	for _, command := range []string{"exit 3", "true"} {
 		if c, err = Attach(t.Context(), Existing{Addrs: own.Addrs(), KillCommand: command, StartCommand: "true"}); err != nil {
 			t.Fatal(err)

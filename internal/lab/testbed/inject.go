@@ -11,33 +11,35 @@ import (
 	"time"
 
 	"github.com/hashicorp/go-multierror"
+
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
-// Injection is one time at which a fault hits certain nodes, or a client: first as planned, then as
-// it happened.
+// Injection is one occurrence of a fault on particular nodes or a client. It holds both the plan and
+// what actually happened.
 type Injection struct {
 	Fault Fault         `json:"fault"`
-	Nodes []int         `json:"nodes,omitempty"` // counted from 0; empty: a client
-	From  time.Duration `json:"from"`            // planned, since the beginning of Inject
+	Nodes []int         `json:"nodes,omitempty"` // numbered from 0; empty for a client fault
+	From  time.Duration `json:"from"`            // planned start, relative to the call to Inject
 	Until time.Duration `json:"until"`
-	// Paced delays a fault of nodes until those planned before it are over, and [Clients.Ready] returns.
+	// Paced delays a node fault until all earlier faults are over and [Clients.Ready] has returned.
 	Paced bool `json:"-"`
 
-	Client string `json:"client,omitempty"` // name of the worker that was hit
-	// When injecting began, the fault took effect, undoing began, and undoing ended. Zero: that
-	// step has not happened.
+	Client string `json:"client,omitempty"` // the name of the process that was hit
+	Victim Victim `json:"-"`                // the process that the fault hit
+	// These are when injecting began, the fault took effect, undoing began, and undoing ended. They are
+	// zero until that step has happened.
 	Started, Active, Stopping, Over time.Time
-	// Of a fault that has cost nodes their masters: until Promoted, no replica had taken their place.
-	// At Replaced, all servers but the old masters knew the new ones. Zero: not while the fault
-	// lasted.
+	// These are set if the fault caused a failover while it lasted. No replica was promoted before
+	// Promoted. By Replaced, all servers except the old masters knew the new ones.
 	Promoted time.Time `json:"promoted,omitzero"`
 	Replaced time.Time `json:"replaced,omitzero"`
 
 	Error string `json:"error,omitempty"`
 }
 
-// conflicts reports whether two injections change the same part of a node, or both the list. A
-// slot that moves concerns all nodes.
+// conflicts reports whether two injections change the same part of a node, or both change the list. A
+// slot migration affects all nodes.
 func (i Injection) conflicts(with Injection) bool {
 	if i.Fault.part() != with.Fault.part() {
 		return false
@@ -54,7 +56,7 @@ type Clients interface {
 	Find(ctx context.Context, fault Fault) (v Victim, name string)
 	// Ready blocks until the next fault may hit nodes, or ctx is done.
 	Ready(ctx context.Context)
-	// Change makes these the deployment's nodes, until ctx ends.
+	// Change sets the deployment's nodes, unless ctx is done first.
 	Change(ctx context.Context, nodes []int) error
 	// FailOver carries out a planned failover of the Sentinels' master.
 	FailOver(ctx context.Context) error
@@ -67,15 +69,23 @@ type Victim interface {
 	Resume() error
 	// Send tells the process, as a time.Duration, how much to delay its round trips.
 	Send(delay any) error
+	// SetCut cuts the process off from all nodes, or reconnects it.
+	SetCut(cut bool) error
+}
+
+// A Timekeeper is a Victim that decides how long a [Fault.Adaptive] fault lasts.
+type Timekeeper interface {
+	// AwaitEnd blocks until the fault may end, or ctx is done.
+	AwaitEnd(ctx context.Context)
 }
 
 // ErrNoVictim means that a fault was skipped because no client process qualified for it.
 var ErrNoVictim = errors.New("no suitable process was found")
 
-// Inject carries out a plan and returns when all its faults are over. When ctx ends, it undoes what
-// is there and begins nothing more. It calls notify at each change of an injection, one call at a
-// time. clients may be nil if no fault hits a client, is paced, or is of the kinds Nodes or PlannedFailover.
-// The error joins those of the injections.
+// Inject executes a plan and returns when all its faults are over. If ctx is canceled, it undoes the
+// active faults and starts no more. It calls notify, one call at a time, whenever an injection changes.
+// clients may be nil unless a fault hits a client, is paced, or is a Nodes or PlannedFailover fault. The
+// error joins those of the injections.
 func (b *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, notify func(Injection)) error {
 	run := &injector{bed: b, plan: plan, clients: clients, notify: notify, began: time.Now()}
 	for range plan {
@@ -105,17 +115,19 @@ type injector struct {
 	notify func(Injection)
 }
 
-// play carries out one injection, and notifies of each step.
+// play executes one injection, and reports each step.
 func (r *injector) play(ctx context.Context, number int) (err error) {
 	i := r.plan[number]
-	if Sleep(ctx, time.Until(r.began.Add(i.From))) != nil {
+	if !timing.Sleep(ctx, time.Until(r.began.Add(i.From))) {
 		return nil
 	}
-	for earlier := range number { // one that takes longer than planned
+	for earlier := range number { // an earlier one may take longer than planned
 		sharesServers := r.bed.spec.entangled() && r.plan[earlier].Fault.part() == "server" && i.Fault.part() == "server"
-		// Faults that were planned one after the other must not overlap because one is late.
+		// Faults that were planned to run in sequence must not overlap just because one of them is
+		// late.
 		precedes := len(i.Nodes) > 0 && len(r.plan[earlier].Nodes) > 0 && r.plan[earlier].Until <= i.From
-		if sharesServers || r.plan[earlier].conflicts(i) || i.Paced && precedes {
+		bothAdaptive := i.Fault.Adaptive && r.plan[earlier].Fault.Adaptive
+		if sharesServers || r.plan[earlier].conflicts(i) || i.Paced && precedes || bothAdaptive {
 			<-r.over[earlier]
 		}
 	}
@@ -152,14 +164,14 @@ func (r *injector) play(ctx context.Context, number int) (err error) {
 	if !i.Fault.instant() {
 		err = errors.Join(err, each(actions, undo))
 	}
-	// The next fault of these nodes must find them whole, unless there is none.
+	// The nodes must have recovered before the next fault, if there is one.
 	if late := r.settle(ctx, i); ctx.Err() == nil {
 		err = errors.Join(err, late)
 	}
 	return err
 }
 
-// settle waits until the shards are whole that an injection has reached.
+// settle waits until the shards that an injection affected have recovered.
 func (r *injector) settle(ctx context.Context, i Injection) (err error) {
 	if r.bed.spec.entangled() && len(i.Nodes) > 0 {
 		return r.bed.Settle(ctx)
@@ -170,9 +182,13 @@ func (r *injector) settle(ctx context.Context, i Injection) (err error) {
 	return err
 }
 
-// last returns when a fault that is in effect shall end. Meanwhile it records a failover.
+// last waits until an active fault is due to end. Meanwhile, it records any failover.
 func (r *injector) last(ctx context.Context, i *Injection, reached func(step *time.Time)) error {
-	// The time that it took to kill the nodes does not count.
+	if victim, ok := i.Victim.(Timekeeper); ok && i.Fault.Adaptive && !i.Fault.instant() {
+		victim.AwaitEnd(ctx)
+		return nil
+	}
+	// The time spent killing the nodes does not count toward the fault's length.
 	length := cmp.Or(i.Fault.Length, math.MaxInt64)
 	if i.Fault.Kind == Failover {
 		length = time.Minute
@@ -193,34 +209,34 @@ func (r *injector) last(ctx context.Context, i *Injection, reached func(step *ti
 	return nil
 }
 
-// watchFailover returns when all shards have a new master, or ctx ends. promoted is the last time
-// at which none had one; zero if that is still so.
+// watchFailover waits until all shards have a new master, or ctx is done. promoted is the last time at
+// which none had one, or zero if that is still the case.
 func watchFailover(ctx context.Context, shards []*shard) (promoted time.Time, replaced bool) {
 	promoted = time.Now()
 	for probed := promoted; !slices.ContainsFunc(shards, func(s *shard) bool { return s.promoted(ctx) }); probed = time.Now() {
 		promoted = probed
-		if Sleep(ctx, probeInterval) != nil {
+		if !timing.Sleep(ctx, probeInterval) {
 			return time.Time{}, false
 		}
 	}
 	for slices.ContainsFunc(shards, func(s *shard) bool { return !s.replaced(ctx) }) {
-		if Sleep(ctx, probeInterval) != nil {
+		if !timing.Sleep(ctx, probeInterval) {
 			return promoted, false
 		}
 	}
 	return promoted, true
 }
 
-// undo undoes an action, and tries twice: nothing else will.
+// undo undoes an action. It tries twice, because nothing else will repair the node.
 func undo(ctx context.Context, a action) error {
 	err := a.undo(ctx)
-	if err != nil && Sleep(ctx, time.Second) == nil {
+	if err != nil && timing.Sleep(ctx, time.Second) {
 		err = a.undo(ctx)
 	}
 	return err
 }
 
-// shards returns the shards that an injection hits; none if the nodes have no replicas.
+// shards returns the shards that an injection targets, or none if the nodes have no replicas.
 func (r *injector) shards(i Injection) (all []*shard) {
 	for _, node := range i.Nodes {
 		if s, ok := r.bed.nodes[node].backend.(*shard); ok {
@@ -230,9 +246,10 @@ func (r *injector) shards(i Injection) (all []*shard) {
 	return all
 }
 
-// actions returns what to do. For a fault of a client it waits up to 2 s for one that fits.
+// actions returns the actions of an injection. If the fault hits a client, it asks for a victim for at
+// least 2 s.
 func (r *injector) actions(ctx context.Context, i *Injection) (all []action, err error) {
-	if i.Fault.Kind == Nodes { // it takes as long as it takes
+	if i.Fault.Kind == Nodes { // it has no time limit
 		change := func(context.Context) error { return r.clients.Change(ctx, i.Nodes) }
 		return []action{{inject: change}}, nil
 	}
@@ -248,13 +265,12 @@ func (r *injector) actions(ctx context.Context, i *Injection) (all []action, err
 	if len(all) > 0 {
 		return all, nil
 	}
-	var victim Victim
 	late := poll(ctx, 2*time.Second, func() bool {
-		victim, i.Client = r.clients.Find(ctx, i.Fault)
-		return victim != nil
+		i.Victim, i.Client = r.clients.Find(ctx, i.Fault)
+		return i.Victim != nil
 	})
 	if late != nil {
 		return nil, ErrNoVictim
 	}
-	return []action{victimAction(victim, i.Fault)}, nil
+	return []action{victimAction(i.Victim, i.Fault)}, nil
 }

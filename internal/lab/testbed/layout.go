@@ -11,8 +11,8 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// Layout is how servers make up the nodes of a lock. With replicas, a [Node] is a master together
-// with its replicas, and what is done to the node is done to the server that is its master then.
+// Layout is how servers are grouped into nodes. With replicas, a [Node] is a master together with its
+// replicas, and operations on the node apply to its current master.
 type Layout string
 
 const (
@@ -21,7 +21,7 @@ const (
 	Cluster     Layout = "cluster"  // three nodes: a Redis Cluster of three shards with a replica each
 )
 
-// Replicas returns how many replicas each node has, unless a variant says otherwise.
+// Replicas returns the number of replicas per node, which a variant may override.
 func (l Layout) Replicas() int {
 	switch l {
 	case Sentinel:
@@ -32,7 +32,7 @@ func (l Layout) Replicas() int {
 	return 0
 }
 
-// Replicas returns how many replicas each node has. With Migration, one node has a spare beside them.
+// Replicas returns how many replicas each node has. With Migration, one node also has a spare.
 func (s Spec) Replicas() int {
 	if s.has(Machines) {
 		return machines - 1
@@ -40,11 +40,11 @@ func (s Spec) Replicas() int {
 	return s.Layout.Replicas()
 }
 
-// RunsInDocker reports whether containers can be the servers on this machine. Those with replicas
-// share its network, which only Linux lets them do.
+// RunsInDocker reports whether the servers can run in containers on this machine. Servers with replicas
+// use the host network, which requires Linux.
 func (l Layout) RunsInDocker() bool { return l == Independent || runtime.GOOS == "linux" }
 
-// Describe names the servers, for people.
+// Describe returns a human-readable description of the servers.
 func (s Spec) Describe() (text string) {
 	switch s.Layout {
 	case Sentinel:
@@ -52,6 +52,9 @@ func (s Spec) Describe() (text string) {
 	case Cluster:
 		text = fmt.Sprintf("a cluster of 3 masters and %d replicas", s.clusterSize()-clusterShards)
 	default:
+		if s.Nodes == 1 {
+			return "1 " + s.Kind.singular()
+		}
 		return fmt.Sprintf("%d %s", s.Nodes, s.Kind.Plural())
 	}
 	for _, v := range s.Variants {
@@ -60,7 +63,7 @@ func (s Spec) Describe() (text string) {
 	return text + " (" + s.Kind.Plural() + ")"
 }
 
-// checkLayout returns why the servers of a layout with replicas cannot be started, or nil.
+// checkLayout returns an error if the servers of a layout with replicas cannot be started.
 func (s Spec) checkLayout() error {
 	for _, f := range s.Faults {
 		if err := s.Layout.supports(f); err != nil {
@@ -72,13 +75,13 @@ func (s Spec) checkLayout() error {
 		return fmt.Errorf("%w: %s requires process or docker nodes", ErrUnsupported, s.Layout)
 	case s.Kind == Docker && !s.Layout.RunsInDocker():
 		return fmt.Errorf("%w: running %s in containers requires Linux, which is %w; use process nodes", ErrUnsupported, s.Layout, ErrMissing)
-	case s.isolates() && runtime.GOOS != "linux": // others have only one loopback address
+	case s.isolates() && runtime.GOOS != "linux": // other systems have only one loopback address
 		return fmt.Errorf("%w: the isolate fault requires Linux, which is %w", ErrUnsupported, ErrMissing)
 	}
 	return nil
 }
 
-// supports returns why nodes of this layout cannot have a fault, or nil.
+// supports returns an error if this layout does not support a fault.
 func (l Layout) supports(f Fault) error {
 	switch {
 	case f.HitsClient():
@@ -97,20 +100,20 @@ func (l Layout) supports(f Fault) error {
 	return nil
 }
 
-// setup is what a server of a layout has beyond an independent master. The zero value has nothing.
+// setup is the extra configuration of a server in a layout. It is zero for an independent master.
 type setup struct {
 	conf       string // the text of its configuration file
 	isSentinel bool
 }
 
-// builder starts the servers of a layout. What it has started is the bed's, also after an error.
+// builder starts the servers of a layout. The bed owns every server that it starts, even after an error.
 type builder struct {
 	bed        *Bed
 	spec       Spec
 	newBackend newBackend
 }
 
-// startLayout starts the servers of a layout with replicas, and returns when each node could fail
+// startLayout starts the servers of a layout with replicas, and waits until every node is able to fail
 // over.
 func (b *Bed) startLayout(ctx context.Context, spec Spec, newBackend newBackend) (err error) {
 	if spec.isolates() || spec.Tap != nil {
@@ -139,8 +142,8 @@ func (b *Bed) startLayout(ctx context.Context, spec Spec, newBackend newBackend)
 	return err
 }
 
-// Settle waits until each node with replicas is whole, so that it could fail over, for up to a
-// minute. No server may have a fault.
+// Settle waits for up to a minute until every node with replicas has recovered and could fail over
+// again. No server may have an active fault.
 func (b *Bed) Settle(ctx context.Context) error {
 	return await(ctx, func() error {
 		if b.spec.has(Migration) {
@@ -157,21 +160,21 @@ func (b *Bed) Settle(ctx context.Context) error {
 	})
 }
 
-// machines is how many machines the variant Machines has.
+// machines is the number of machines in the Machines variant.
 const machines = 3
 
-// machineOf returns the address of the machine of the nth server that is started, counted from 0.
+// machineOf returns the machine address for the nth server to be started, counting from 0.
 func (b builder) machineOf(n int) string {
 	if b.spec.has(Machines) {
-		// Each round of three servers begins one machine further. So a cluster has a master on each
-		// machine, and each replica of that master on another.
+		// Shift each round of three servers by one machine. A cluster then has a master on each machine,
+		// and that master's replicas on the others.
 		n = (n + n/machines) % machines
 	}
 	return fmt.Sprint("127.0.0.", 10+n)
 }
 
-// startServers starts that many servers at once, with the file of the manual that has this title.
-// complete adds to that file what is a server's own.
+// startServers starts count servers concurrently, with the manual's configuration file that has this
+// title. complete adds each server's own settings.
 func (b builder) startServers(ctx context.Context, count int, title string, complete func(s *Server, conf string) (string, error)) ([]*Server, error) {
 	shared, err := b.spec.conf(title)
 	if err != nil {
@@ -199,13 +202,14 @@ func (b builder) startServers(ctx context.Context, count int, title string, comp
 		})
 	}
 	if failed := all.Wait().WrappedErrors(); len(failed) > 0 {
-		return nil, failed[0] // the others mostly have the same cause
+		return nil, failed[0] // the others usually have the same cause
 	}
 	return servers, nil
 }
 
-// announcement returns the lines that make the other servers reach s through its proxy, and tell the
-// proxies from which machine a connection comes. Without proxies there are none.
+// announcement returns the configuration lines that make other servers connect to s through its proxy,
+// and that let the proxies identify a connection's source machine. It returns "" if there are no
+// proxies.
 func (s *Server) announcement() string {
 	if s.network == nil {
 		return ""
@@ -221,7 +225,7 @@ func (s *Server) announcement() string {
 	return lines
 }
 
-// url returns what a user dials to ask the authorities for the masters.
+// url returns the address through which a client looks up the masters.
 func (b *Bed) url(as login) string {
 	as = b.spec.login(as)
 	asked := b.shards[0].authorities
@@ -242,7 +246,7 @@ func (b *Bed) url(as login) string {
 	return address.String()
 }
 
-// AdminAddrs is [Bed.Addrs] for an operator, who may send every command.
+// AdminAddrs is like [Bed.Addrs], but with the credentials of an operator who may run any command.
 func (b *Bed) AdminAddrs() []string {
 	if len(b.shards) == 0 {
 		return b.Addrs()
@@ -250,7 +254,7 @@ func (b *Bed) AdminAddrs() []string {
 	return []string{b.url(adminLogin)}
 }
 
-// everyNode returns the nodes, and the servers of which they consist, as far as they were started.
+// everyNode returns all nodes and servers that have been started.
 func (b *Bed) everyNode() []*Node {
 	all := slices.Clone(b.nodes)
 	for _, s := range b.servers {

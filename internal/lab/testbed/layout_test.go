@@ -15,7 +15,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// A fault that a layout cannot have is refused before a server is started.
+// A fault that a layout does not support is rejected before any server is started.
 func TestLayoutRefuses(t *testing.T) {
 	for _, row := range []struct {
 		layout      Layout
@@ -52,7 +52,7 @@ func TestLayoutRefuses(t *testing.T) {
 	}
 }
 
-// While a slot is moved, two nodes share a master. So no other node has a fault then.
+// While a slot is moved, two nodes share a master, so no other node has a fault at that time.
 func TestMoveIsAlone(t *testing.T) {
 	cluster := &Bed{spec: Spec{Layout: Cluster}, nodes: []*Node{{}, {}, {}}}
 	for _, faults := range [][]string{{"move:#1@1s+5s", "kill:#2@2s+1s"}, {"kill:#2@1s+5s", "move:#1@2s+1s"}} {
@@ -66,8 +66,8 @@ func TestMoveIsAlone(t *testing.T) {
 	}
 }
 
-// The address of a user's cluster is three nodes, which get no faults. A search of one finds its own
-// locks, behind the prefix of its tag.
+// A user's cluster address yields three nodes, which do not support faults. Scanning one of them finds
+// its own locks, under its hash tag prefix.
 func TestAttachCluster(t *testing.T) {
 	if testing.Short() {
 		t.Skip("a cluster takes seconds to form")
@@ -108,7 +108,7 @@ func TestAttachCluster(t *testing.T) {
 	}
 }
 
-// Each fault does to the servers what it says, and leaves the node whole, with its data.
+// Each fault has its documented effect on the servers, and leaves the node healthy and with its data.
 func TestLayoutFaults(t *testing.T) {
 	if testing.Short() {
 		t.Skip("failovers take real time")
@@ -152,7 +152,7 @@ func wantOtherData(t *testing.T, bed *Bed) {
 	}
 }
 
-// The spare replica moves to a shard that has lost its own, and the bed follows.
+// The spare replica migrates to a shard that has lost its own, and the bed tracks the move.
 func TestReplicaMigrates(t *testing.T) {
 	if testing.Short() {
 		t.Skip("a migration takes real time")
@@ -177,7 +177,8 @@ func TestReplicaMigrates(t *testing.T) {
 	}
 }
 
-// Servers with replicas have the manual's files, and beyond them only what their variants stand for.
+// Servers with replicas use the manual's configuration files, and differ only as their variants
+// specify.
 func TestConfIsTheManuals(t *testing.T) {
 	for _, title := range []string{groupConf, sentinelConf, clusterConf} {
 		conf, err := Spec{}.conf(title)
@@ -198,7 +199,7 @@ func TestConfIsTheManuals(t *testing.T) {
 	}
 }
 
-// tryFault has the first node suffer a fault until it has shown its effect.
+// tryFault injects a fault into the first node, and keeps it active until it has taken effect.
 func tryFault(t *testing.T, bed *Bed, f Fault) {
 	n := bed.Nodes()[0]
 	key := n.keyPrefix() + string(f.Kind)

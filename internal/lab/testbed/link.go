@@ -8,30 +8,32 @@ import (
 	"sync"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/lab/tap"
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
 // Link is the network between clients and one node: a TCP proxy in this process. It is safe for
 // concurrent use.
 //
-// Connections that may have lost bytes are closed by the next change: later replies would belong to
+// The next change closes connections that may have lost bytes, because later replies would be matched to
 // the wrong requests.
 type Link struct {
-	addr       string // where clients dial
+	addr       string // the address that clients dial
 	node       string // the address of the node
 	dial       func(ctx context.Context, network, addr string) (net.Conn, error)
 	conditions memory.Link
-	tap        *Tap // may be nil
+	tap        *tap.Tap // may be nil
+	index      int      // the node's index
 
 	mu       sync.Mutex   // guards the fields below
-	fault    memory.Fault // while the node runs
+	fault    memory.Fault // applies while the node is running
 	down     bool         // the node is dead
 	listener net.Listener // nil while connections are refused
 	working  sync.WaitGroup
 }
 
-// putProxy makes clients reach the node through a proxy. tap may be nil.
-func (n *Node) putProxy(tap *Tap) error {
+// putProxy makes clients reach the node through a proxy. t may be nil.
+func (n *Node) putProxy(t *tap.Tap) error {
 	if n.options.TLSConfig != nil || n.options.Network == "unix" {
 		return fmt.Errorf("%w: a proxy requires plain TCP, without TLS", ErrUnsupported)
 	}
@@ -39,7 +41,7 @@ func (n *Node) putProxy(tap *Tap) error {
 	if err != nil {
 		return err
 	}
-	n.Link = &Link{addr: localAddr(port), node: n.addr, tap: tap, dial: n.options.Dialer}
+	n.Link = &Link{addr: localAddr(port), node: n.addr, tap: t, index: n.index, dial: n.options.Dialer}
 	if n.Link.dial == nil {
 		n.Link.dial = (&net.Dialer{Timeout: 5 * time.Second}).DialContext
 	}
@@ -52,8 +54,7 @@ func (n *Node) putProxy(tap *Tap) error {
 	return n.Link.setDown(false)
 }
 
-// Set replaces what is wrong with the link, also on open connections. Every round trip takes longer
-// by delay.
+// Set replaces the link's fault, including on open connections. delay is added to every round trip.
 func (l *Link) Set(fault memory.Fault, delay time.Duration) error {
 	return l.change(func() {
 		l.fault = fault
@@ -61,8 +62,8 @@ func (l *Link) Set(fault memory.Fault, delay time.Duration) error {
 	})
 }
 
-// setDown makes the proxy refuse connections like the node behind it. A node without a proxy has a
-// nil Link.
+// setDown makes the proxy refuse connections while its node is down. l is nil for a node without a
+// proxy.
 func (l *Link) setDown(down bool) error {
 	if l == nil {
 		return nil
@@ -70,7 +71,7 @@ func (l *Link) setDown(down bool) error {
 	return l.change(func() { l.down = down })
 }
 
-// remove ends the proxy.
+// remove stops the proxy.
 func (l *Link) remove() error {
 	if l == nil {
 		return nil
@@ -80,7 +81,7 @@ func (l *Link) remove() error {
 	return err
 }
 
-// change makes the proxy listen or refuse.
+// change applies a change, and then makes the proxy accept or refuse connections accordingly.
 func (l *Link) change(do func()) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -102,7 +103,7 @@ func (l *Link) change(do func()) error {
 				return err
 			}
 			l.listener = listener
-			l.working.Go(func() { _ = l.conditions.Relay(l.tap.listen(listener), l.dial, l.node) })
+			l.working.Go(func() { _ = l.conditions.Relay(l.tap.Listen(listener, l.index), l.dial, l.node) })
 			return nil
 		})
 	}

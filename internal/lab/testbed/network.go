@@ -5,25 +5,27 @@ import (
 	"errors"
 	"net"
 	"sync"
+
+	"github.com/quorumlock/quorumlock/internal/lab/tap"
 )
 
-// network is the proxies through which the servers of a layout reach each other, and clients reach
-// them. It tells them apart by where a connection comes from: each machine has a loopback address of
-// its own. It is safe for concurrent use.
+// network is the set of proxies through which a layout's servers reach each other and clients reach
+// them. It identifies the caller by the source address, because each machine has its own loopback
+// address. It is safe for concurrent use.
 //
-// Between an isolated machine and the other machines, connections stay open and bytes wait, as when a
-// cable is pulled: so a master goes on listing replicas that follow another one by now.
+// Connections between an isolated machine and the others stay open but deliver nothing, as when a cable
+// is pulled. A master therefore keeps listing replicas that already follow another master.
 type network struct {
-	ctx     context.Context // ends when the network is closed
+	ctx     context.Context // canceled when the network is closed
 	stop    context.CancelFunc
 	working sync.WaitGroup
-	tap     *Tap // may be nil
-	// hasMachines says that each server connects from the address of its machine. Only isolation
-	// needs that, and only Linux has enough loopback addresses.
+	tap     *tap.Tap // may be nil
+	// hasMachines indicates that each server connects from its machine's address. Only isolation faults
+	// need this, and only Linux has enough loopback addresses.
 	hasMachines bool
 
 	mu       sync.Mutex
-	changed  *sync.Cond      // signals changes of isolated
+	changed  *sync.Cond      // signaled when isolated changes
 	isolated map[string]bool // by the machine's address; guarded by mu
 }
 
@@ -44,7 +46,7 @@ func (n *network) expose(machine string, port int) (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	// A server that is being started may have inherited the socket of FreePort for a moment.
+	// A server that is starting may have briefly inherited FreePort's socket.
 	var listener net.Listener
 	err = retryPort(n.ctx, func() (err error) {
 		listener, err = net.Listen("tcp", localAddr(public))
@@ -53,7 +55,7 @@ func (n *network) expose(machine string, port int) (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	listener = n.tap.listen(listener)
+	listener = n.tap.Listen(listener, 0)
 	context.AfterFunc(n.ctx, func() { _ = listener.Close() })
 	n.working.Go(func() {
 		defer listener.Close() // before close returns
@@ -68,7 +70,7 @@ func (n *network) expose(machine string, port int) (int, error) {
 	return public, nil
 }
 
-// relay joins a caller to a port of the machine callee.
+// relay connects a caller to a port on the machine callee.
 func (n *network) relay(caller net.Conn, callee string, port int) {
 	defer caller.Close()
 	target, err := new(net.Dialer).DialContext(n.ctx, "tcp", localAddr(port))
@@ -96,7 +98,7 @@ func (n *network) relay(caller net.Conn, callee string, port int) {
 	both.Wait()
 }
 
-// awaitPath blocks while one of two machines is isolated.
+// awaitPath blocks while either machine is isolated.
 func (n *network) awaitPath(one, other string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -105,7 +107,7 @@ func (n *network) awaitPath(one, other string) {
 	}
 }
 
-// isolate cuts a machine off from the other machines, or ends that.
+// isolate cuts a machine off from the other machines, or reconnects it.
 func (n *network) isolate(machine string, isolated bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -113,7 +115,7 @@ func (n *network) isolate(machine string, isolated bool) {
 	n.changed.Broadcast()
 }
 
-// close returns when all proxies have ended.
+// close stops all proxies and waits for them.
 func (n *network) close() {
 	if n == nil {
 		return

@@ -26,6 +26,6 @@ func (p *Pipe) Send(message any) error {
 	return p.out.Encode(message)
 }
 
-// Receive reads the next message. When the other side has ended, it returns io.EOF, or
+// Receive reads the next message. If the other side has exited, it returns io.EOF, or
 // io.ErrUnexpectedEOF in the middle of a message.
 func (p *Pipe) Receive(message any) error { return p.in.Decode(message) }

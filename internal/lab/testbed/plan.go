@@ -13,13 +13,13 @@ import (
 	"github.com/quorumlock/quorumlock/internal/access"
 )
 
-// Plan says which nodes each fault hits, and when, in a run of the given length. The same seed
-// gives the same plan. The error says which fault these nodes do not support.
+// Plan decides when each fault occurs and which nodes it hits, in a run of the given length. The same
+// seed produces the same plan. It returns an error if the nodes do not support a fault.
 //
-// A node has at most one fault at a time of its server, of its link and of its clock. A repetition
-// is left out when its nodes are not free then, or when it would not be over by the end of the run.
-// While a slot is moved, two nodes share a master, so no node has another fault.
-// A fault hits nodes that are the deployment's then, unless its target is #N.
+// A node's server, link and clock each have at most one fault at a time. A repetition is omitted if its
+// nodes are busy, or if it would not be over by the end of the run. During a slot migration, two nodes
+// share a master, so no node has another fault. Unless its target is #N, a fault hits only nodes that
+// belong to the deployment at that time.
 func (b *Bed) Plan(faults []Fault, length time.Duration, seed uint64) ([]Injection, error) {
 	plan, err := schedule(faults, length)
 	if err != nil {
@@ -45,7 +45,7 @@ func (b *Bed) Plan(faults []Fault, length time.Duration, seed uint64) ([]Injecti
 	return possible, nil
 }
 
-// schedule returns the injections of a run in the order of their times, without their nodes.
+// schedule returns a run's injections in chronological order, without choosing their nodes.
 func schedule(faults []Fault, length time.Duration) ([]Injection, error) {
 	var plan []Injection
 	for _, f := range faults {
@@ -67,8 +67,8 @@ func schedule(faults []Fault, length time.Duration) ([]Injection, error) {
 	return plan, nil
 }
 
-// choose chooses the nodes of one injection among those of the configuration. earlier are the
-// injections that have theirs.
+// choose selects an injection's nodes from the configured ones. earlier lists the injections whose nodes
+// have been selected.
 func (b *Bed) choose(i *Injection, configured []int, random *rand.Rand, earlier []Injection) error {
 	f := i.Fault
 	if f.HitsClient() {
@@ -109,9 +109,9 @@ func (b *Bed) choose(i *Injection, configured []int, random *rand.Rand, earlier 
 	return nil
 }
 
-// candidates returns the nodes that an injection may hit, in the order in which it takes them.
+// candidates returns the nodes that an injection may hit, in order of preference.
 func (i Injection) candidates(configured []int, random *rand.Rand) []int {
-	// Every injection draws, so that the target of one does not change the nodes of the others.
+	// Always shuffle, so that one injection's target does not change which nodes the others hit.
 	shuffled := slices.Clone(configured)
 	random.Shuffle(len(shuffled), func(x, y int) { shuffled[x], shuffled[y] = shuffled[y], shuffled[x] })
 	f := i.Fault
@@ -126,7 +126,7 @@ func (i Injection) candidates(configured []int, random *rand.Rand) []int {
 	return shuffled
 }
 
-// supports returns why a node cannot have a fault, or nil.
+// supports returns an error if the node does not support a fault.
 func (n *Node) supports(f Fault) error {
 	switch {
 	case n.foreign && access.Indirect(n.addr):

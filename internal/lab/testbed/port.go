@@ -11,13 +11,13 @@ import (
 	"time"
 )
 
-// nextPort makes every port of this process a new one. Nothing holds the port of a dead node, so
-// ports come from below the range from which kernels choose ports of outgoing connections.
+// nextPort keeps this process from using a port twice. Nothing holds a dead node's port, so the ports
+// are below the range that kernels use for outgoing connections.
 var nextPort atomic.Uint32
 
 func init() { nextPort.Store(rand.Uint32N(1 << 20)) }
 
-// FreePort returns a port on which no program listens.
+// FreePort returns an unused port.
 func FreePort() (int, error) {
 	for range 200 {
 		port := 20000 + int(nextPort.Add(1)%12000)
@@ -30,7 +30,7 @@ func FreePort() (int, error) {
 
 func localAddr(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(port)) }
 
-// retryPort repeats run for 3 s while its port is taken.
+// retryPort retries run for up to 3 s while its port is in use.
 func retryPort(ctx context.Context, run func() error) (err error) {
 	_ = poll(ctx, 3*time.Second, func() bool {
 		err = run()

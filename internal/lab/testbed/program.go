@@ -7,25 +7,27 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
-// This file is the other program of the variant OtherData.
+// This file implements the unrelated program of the OtherData variant.
 
 const (
-	otherKeys     = 30_000 // of 500 bytes each: a full sync takes a tenth of a second or more
+	otherKeys     = 30_000 // 500 bytes each, so that a full sync takes at least 100 ms
 	otherCounters = 100
 	writeInterval = 5 * time.Millisecond
 )
 
-// program uses the servers as a service does that knows nothing of locks: by the clients of go-redis
-// for Sentinel and Cluster, with their defaults.
+// program uses the servers like a service that takes no locks, through go-redis's Sentinel and Cluster
+// clients with their default settings.
 type program struct {
 	client redis.UniversalClient
 	stop   context.CancelFunc
-	done   chan struct{} // closed when it writes no more
+	done   chan struct{} // closed when it has stopped writing
 }
 
-// startProgram stores the program's data, and lets it write until it is closed.
+// startProgram stores the program's initial data, and keeps writing until the program is closed.
 func (b *Bed) startProgram(ctx context.Context) (*program, error) {
 	admin := b.spec.login(adminLogin)
 	options := &redis.UniversalOptions{Username: admin.user, Password: admin.password}
@@ -62,12 +64,12 @@ func (p *program) fill(ctx context.Context) error {
 
 func (p *program) write(ctx context.Context) {
 	defer close(p.done)
-	for n := 0; Sleep(ctx, writeInterval) == nil; n++ {
-		_ = p.client.Incr(ctx, fmt.Sprint("other/counter/", n%otherCounters)) // it fails while servers do
+	for n := 0; timing.Sleep(ctx, writeInterval); n++ {
+		_ = p.client.Incr(ctx, fmt.Sprint("other/counter/", n%otherCounters)) // errors are expected during faults
 	}
 }
 
-// close returns when the program has ended. A bed without the variant has a nil program.
+// close stops the program and waits for it. A bed without the variant has a nil program.
 func (p *program) close() {
 	if p != nil {
 		p.stop()

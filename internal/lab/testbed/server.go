@@ -14,11 +14,11 @@ import (
 type Server struct {
 	node       *Node
 	isSentinel bool
-	port, bus  int      // that it announces: those of its proxies, if it has some
+	port, bus  int      // the ports that it announces, which are its proxies' if it has any
 	machine    string   // the loopback address from which it opens connections, if it has proxies
 	network    *network // nil if no fault isolates a master
 
-	away atomic.Bool // it is dead, paused or isolated: what it says of others does not count
+	away atomic.Bool // it is dead, paused or isolated, so its view of the others is ignored
 }
 
 // Servers returns the masters and the replicas of a layout with replicas.
@@ -26,15 +26,15 @@ func (b *Bed) Servers() []*Server {
 	return slices.DeleteFunc(slices.Clone(b.servers), func(s *Server) bool { return s.isSentinel })
 }
 
-// Sentinels returns the Sentinels of the layout Sentinel.
+// Sentinels returns the Sentinels, if the layout is Sentinel.
 func (b *Bed) Sentinels() []*Server {
 	return slices.DeleteFunc(slices.Clone(b.servers), func(s *Server) bool { return !s.isSentinel })
 }
 
-// Addr is the address by which clients and the other servers reach the server.
+// Addr returns the address at which clients and other servers reach the server.
 func (s *Server) Addr() string { return localAddr(s.port) }
 
-// Command sends one command to the server as the user admin, past its proxy.
+// Command sends one command to the server as the user admin, bypassing its proxy.
 func (s *Server) Command(ctx context.Context, args ...any) *redis.Cmd {
 	reply := redis.NewCmd(ctx, args...)
 	reply.SetErr(s.node.ask(ctx, fmt.Sprint(args[:min(2, len(args))], " on"), func(client *redis.Client) error {
@@ -46,25 +46,25 @@ func (s *Server) Command(ctx context.Context, args ...any) *redis.Cmd {
 // Log returns what the server has written to its log so far.
 func (s *Server) Log(ctx context.Context) (string, error) { return s.node.Log(ctx) }
 
-// Kill ends the server as SIGKILL does.
+// Kill kills the server with SIGKILL.
 func (s *Server) Kill(ctx context.Context) error {
 	s.away.Store(true)
 	return s.node.Kill(ctx)
 }
 
-// Start starts a killed server again, in the role that its configuration file has. A former master is
-// a master again, until the Sentinels or the cluster tell it otherwise.
+// Start restarts a killed server in the role given by its configuration file. A former master is a
+// master again until the Sentinels or the cluster demote it.
 func (s *Server) Start(ctx context.Context, data Data) error {
 	return s.comeBack(s.node.Start(ctx, data))
 }
 
-// Pause hangs the server: its connections stay open, and it answers nothing.
+// Pause freezes the server. Its connections stay open, but it does not respond.
 func (s *Server) Pause(ctx context.Context) error {
 	s.away.Store(true)
 	return s.node.Pause(ctx)
 }
 
-// Resume ends a pause.
+// Resume resumes a paused server.
 func (s *Server) Resume(ctx context.Context) error { return s.comeBack(s.node.Resume(ctx)) }
 
 // isolate cuts the server's machine off from the other machines. Clients still reach it.
@@ -79,17 +79,17 @@ func (s *Server) reconnect(context.Context) error {
 	return s.comeBack(nil)
 }
 
-// comeBack records that a fault of the server is over, unless ending it has failed with err.
+// comeBack records that the server's fault is over, unless undoing it failed with err.
 func (s *Server) comeBack(err error) error {
 	s.away.Store(err != nil)
 	return err
 }
 
-// role is what a server says of its replication.
+// role is a server's replication state.
 type role struct {
 	master  bool
-	online  int    // replicas that have its data
-	follows string // of a replica that is connected: the port of its master
+	online  int    // number of replicas that have finished syncing
+	follows string // for a connected replica, its master's port
 }
 
 func (s *Server) replication(ctx context.Context) (r role, err error) {
@@ -102,7 +102,7 @@ func (s *Server) replication(ctx context.Context) (r role, err error) {
 	return r, err
 }
 
-// field returns a value of the reply to INFO or CLUSTER INFO; "" if there is none.
+// field returns a value from an INFO or CLUSTER INFO reply, or "" if it is missing.
 func field(info, name string) string {
 	for line := range strings.Lines(info) {
 		if value, found := strings.CutPrefix(line, name+":"); found {

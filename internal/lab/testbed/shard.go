@@ -9,37 +9,39 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
-// shard is a master with its replicas: the backend of a node in a layout with replicas. It never
-// remembers which server is the master, but asks, as clients do.
+// shard is a master with its replicas, and the backend of a node in a layout with replicas. Like a
+// client, it looks up the master each time instead of remembering it.
 //
 // A shard has one fault at a time.
 type shard struct {
-	name        string // by which clients know its node
+	name        string // the name that clients use for its node
 	servers     []*Server
-	authorities []*Server // who says which server is the master: Sentinels, or the whole cluster
-	candidates  []*Server // that can be its master: a slot may leave its shard
+	authorities []*Server // the servers that name the master: the Sentinels, or the whole cluster
+	candidates  []*Server // the servers that can be its master, since a slot may leave its shard
 	manager     manager
-	neighbor    *shard // in a cluster: where the node's slot is moved to
+	neighbor    *shard // in a cluster, the shard that the node's slot is moved to
 
-	victim *Server // that the latest fault has hit
+	victim *Server // the server that the latest fault hit
 }
 
-// manager is what differs between Sentinels and a cluster.
+// manager abstracts the differences between Sentinel and Redis Cluster.
 type manager interface {
 	topology(ctx context.Context, authority *Server) (topology, error)
 	failOver(ctx context.Context, s *shard, master *Server) error // begins a planned failover
 }
 
-// topology is what one authority believes of a shard.
+// topology is one authority's view of a shard.
 type topology struct {
 	master   string // its announced address
-	replicas int    // that it takes for healthy
+	replicas int    // how many it considers healthy
 	ready    bool   // it could take part in a failover
 }
 
-// master returns the server that all authorities name, but for those that have a fault.
+// master returns the server that all healthy authorities agree on.
 func (s *shard) master(ctx context.Context) (*Server, error) {
 	var named []string
 	for _, authority := range present(s.authorities) {
@@ -59,7 +61,7 @@ func (s *shard) master(ctx context.Context) (*Server, error) {
 	return nil, fmt.Errorf("the servers disagree on the master: they report %v", named)
 }
 
-// present returns the servers that are neither dead, nor paused, nor isolated.
+// present returns the servers that are not dead, paused or isolated.
 func present(servers []*Server) []*Server {
 	return slices.DeleteFunc(slices.Clone(servers), func(s *Server) bool { return s.away.Load() })
 }
@@ -72,7 +74,7 @@ func (s *shard) awaitMaster(ctx context.Context) (master *Server, err error) {
 	return master, err
 }
 
-// dialMaster opens a connection to the master, past its proxy.
+// dialMaster connects to the master, bypassing its proxy.
 func (s *shard) dialMaster(ctx context.Context, network, _ string) (net.Conn, error) {
 	master, err := s.awaitMaster(ctx)
 	if err != nil {
@@ -81,7 +83,7 @@ func (s *shard) dialMaster(ctx context.Context, network, _ string) (net.Conn, er
 	return new(net.Dialer).DialContext(ctx, network, master.node.Origin)
 }
 
-// ownMaster returns a server of the shard that says that it is a master, and has no fault.
+// ownMaster returns a server in the shard that reports itself as a master and is not under a fault.
 func (s *shard) ownMaster(ctx context.Context) (*Server, error) {
 	for _, candidate := range present(s.servers) {
 		if role, _ := candidate.replication(ctx); role.master {
@@ -106,7 +108,7 @@ func (s *shard) hitMaster(ctx context.Context, hit func(*Server) error) error {
 	return hit(master)
 }
 
-// heal undoes a fault, if it has got as far as a victim.
+// heal undoes a fault, if the fault reached a victim.
 func (s *shard) heal(undo func(*Server) error) error {
 	if s.victim == nil || !s.victim.away.Load() {
 		return nil
@@ -141,7 +143,7 @@ func (s *shard) reconnect(ctx context.Context) error {
 
 func (s *shard) failOver(ctx context.Context) error {
 	return s.hitMaster(ctx, func(master *Server) error {
-		// Sentinels refuse while they know too little of the replicas.
+		// Sentinels refuse until they have enough information about the replicas.
 		return await(ctx, func() error { return s.manager.failOver(ctx, s, master) })
 	})
 }
@@ -153,7 +155,7 @@ func (s *shard) killReplica(ctx context.Context) error {
 	})
 }
 
-// promoted reports whether a replica has become a master, in place of the victim or beside it.
+// promoted reports whether any server other than the victim has become a master.
 func (s *shard) promoted(ctx context.Context) bool {
 	return slices.ContainsFunc(present(s.servers), func(other *Server) bool {
 		if other == s.victim {
@@ -164,8 +166,8 @@ func (s *shard) promoted(ctx context.Context) bool {
 	})
 }
 
-// replaced reports whether a failover is complete: all authorities name another master than the
-// victim, and the other replicas follow it.
+// replaced reports whether a failover is complete: all authorities name a master other than the victim,
+// and the remaining replicas follow it.
 func (s *shard) replaced(ctx context.Context) bool {
 	master, err := s.master(ctx)
 	if err != nil || master == s.victim {
@@ -175,13 +177,13 @@ func (s *shard) replaced(ctx context.Context) bool {
 	return role.master && role.online >= len(s.servers)-2
 }
 
-// settle waits until the shard is whole.
+// settle waits until the shard has fully recovered.
 func (s *shard) settle(ctx context.Context) error {
 	return await(ctx, func() error { return s.checkWhole(ctx) })
 }
 
-// checkWhole returns nil if the shard has one master, all other servers follow it, and the
-// authorities know that. Then it could fail over again.
+// checkWhole returns nil if the shard is ready for another failover: it has one master, all other
+// servers replicate from it, and the authorities agree.
 func (s *shard) checkWhole(ctx context.Context) error {
 	master, err := s.master(ctx)
 	if err != nil {
@@ -215,7 +217,7 @@ func (s *shard) replicates(ctx context.Context, master *Server) error {
 	return nil
 }
 
-// log returns the logs of the shard's servers and of its Sentinels, one after the other.
+// log returns the concatenated logs of the shard's servers and Sentinels.
 func (s *shard) log(ctx context.Context) (string, error) {
 	servers := s.servers
 	if _, watched := s.manager.(sentinels); watched {
@@ -231,11 +233,11 @@ func (s *shard) log(ctx context.Context) (string, error) {
 	return all.String(), errors.Join(errs...)
 }
 
-// remove has nothing to do: the servers are the bed's.
+// remove does nothing, because the bed owns the servers.
 func (s *shard) remove() error { return nil }
 
-// await repeats try until it succeeds, for up to a minute. It asks less often than poll, because a
-// try takes many connections.
+// await retries try until it succeeds, for up to a minute. It waits longer between attempts than poll,
+// because each one opens many connections.
 func await(ctx context.Context, try func() error) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, time.Minute, errors.New("not ready after 1m"))
 	defer cancel()
@@ -244,11 +246,11 @@ func await(ctx context.Context, try func() error) error {
 		if err == nil {
 			return nil
 		}
-		if Sleep(ctx, probeInterval) != nil {
+		if !timing.Sleep(ctx, probeInterval) {
 			return fmt.Errorf("%w (last error: %w)", context.Cause(ctx), err)
 		}
 	}
 }
 
-// probeInterval is how often servers are asked while they fail over.
+// probeInterval is how often servers are polled during a failover.
 const probeInterval = 100 * time.Millisecond

@@ -22,46 +22,46 @@ import (
 
 	"github.com/hashicorp/go-multierror"
 
+	"github.com/quorumlock/quorumlock/internal/lab/tap"
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
 
-// ErrUnsupported is matched by errors of operations that this kind of node does not have.
+// ErrUnsupported means that this kind of node does not support an operation.
 var ErrUnsupported = errors.New("not supported")
 
-// ErrMissing is matched by errors of Start when this machine lacks what the nodes need: a Docker
-// engine or redis-server.
+// ErrMissing means that this machine lacks what the nodes need: a Docker engine or redis-server.
 var ErrMissing = errors.New("not available on this machine")
 
-// Data says what a killed node still has when it starts again.
+// Data says whether a killed node keeps its data when it restarts.
 type Data bool
 
 const (
-	Keep   Data = true  // what it had written to disk
-	Forget Data = false // nothing
+	Keep   Data = true  // restart with the data that was written to disk
+	Forget Data = false // restart empty
 )
 
 // Spec describes a Bed.
 type Spec struct {
 	Kind   Kind
-	Layout Layout // with replicas, it says how many nodes there are, and they have no Link or Clock
+	Layout Layout // a layout with replicas determines the number of nodes, which have no Link or Clock
 	Nodes  int
-	// Variants say how the servers of a layout with replicas differ from those of the manual.
+	// Variants specify how the servers of a layout with replicas differ from the manual's
+	// configuration.
 	Variants []Variant
 	// Proxied puts a proxy in front of each node, so that its Link can be broken. Embedded nodes
 	// always have one.
 	Proxied bool
 	// Tap, if not nil, watches what clients send. It puts a proxy in front of every server.
-	Tap *Tap
-	// Clocks gives each node a clock that can be set: Process nodes on Linux, with a C compiler.
+	Tap *tap.Tap
+	// Clocks gives each node an adjustable clock. It requires Process nodes, Linux and a C compiler.
 	Clocks bool
-	Faults []Fault // sets Proxied and Clocks, and raises Nodes, when one of these faults needs that
-	// Args are more arguments for redis-server. They win over the manual's files, and over the
-	// arguments by which independent masters have every write on disk before its reply. Embedded nodes
-	// and Sentinels ignore them.
+	Faults []Fault // sets Proxied and Clocks, and raises Nodes, if any of these faults requires it
+	// Args are extra arguments for redis-server. They override the manual's files, and the arguments
+	// that make independent masters sync every write to disk. Embedded nodes and Sentinels ignore them.
 	Args []string
 }
 
-// forFaults returns the spec with all that its faults need.
+// forFaults returns the spec extended with whatever its faults need.
 func (s Spec) forFaults() Spec {
 	s.Proxied = s.Proxied || s.Tap != nil
 	for _, f := range s.Faults {
@@ -74,12 +74,12 @@ func (s Spec) forFaults() Spec {
 	return s
 }
 
-// isolates reports whether a fault cuts a master off, which takes proxies between the servers.
+// isolates reports whether a fault isolates a master, which requires proxies between the servers.
 func (s Spec) isolates() bool {
 	return slices.ContainsFunc(s.Faults, func(f Fault) bool { return f.Kind == Isolate })
 }
 
-// serverArgs are the arguments of a redis-server, but for its address and its files.
+// serverArgs returns the arguments of a redis-server, except for its address and files.
 func (s Spec) serverArgs(own setup) []string {
 	switch {
 	case own.isSentinel:
@@ -98,22 +98,22 @@ func (s Spec) serverArgs(own setup) []string {
 
 // Bed is a set of Redis nodes. It is safe for concurrent use.
 type Bed struct {
-	spec    Spec // zero if the nodes were running before
+	spec    Spec // zero for attached nodes
 	nodes   []*Node
 	urls    []string  // what clients dial, unless each node has an address of its own
 	shards  []*shard  // the nodes, if they have replicas
-	servers []*Server // of which these consist
-	program *program  // that writes other data; nil without that variant
-	network *network  // between these servers; nil if they reach each other directly
-	dir     string    // of Docker and Process nodes
-	lock    int       // descriptor that keeps dir from Clean
+	servers []*Server // the servers of those shards
+	program *program  // writes other data; nil without that variant
+	network *network  // links the servers; nil if they connect to each other directly
+	dir     string    // directory for Docker and Process nodes
+	lock    int       // a file descriptor whose lock protects dir from Clean
 
 	closing sync.Once
 	closed  error
 }
 
-// Start starts the nodes and returns when all of them answer. If one fails or ctx ends, none is
-// left. It first removes what crashed runs left behind.
+// Start starts the nodes and waits until all of them respond. If one fails or ctx is done, it removes
+// them all. It first removes anything that crashed runs left behind.
 func Start(ctx context.Context, spec Spec) (*Bed, error) {
 	if err := spec.checkVariants(); err != nil {
 		return nil, err
@@ -160,10 +160,10 @@ func (b *Bed) startIndependent(ctx context.Context, spec Spec, newBackend newBac
 	return context.Cause(starting)
 }
 
-// newBackend makes the backend of a server that will listen on port.
+// newBackend returns the backend for a server that will listen on port.
 type newBackend func(port int, own setup) (backend, error)
 
-// prepare returns what makes the nodes' backends.
+// prepare returns the constructor for the nodes' backends.
 func (b *Bed) prepare(ctx context.Context, spec Spec) (_ newBackend, err error) {
 	if spec.Kind == Embedded {
 		return func(port int, _ setup) (backend, error) { return memoryNode{memory.New(localAddr(port))}, nil }, nil
@@ -180,13 +180,13 @@ func (b *Bed) prepare(ctx context.Context, spec Spec) (_ newBackend, err error) 
 	return processes(ctx, spec, b.dir)
 }
 
-// Kind is what the nodes run as; "" for attached nodes.
+// Kind returns how the nodes are run, or "" for attached nodes.
 func (b *Bed) Kind() Kind { return b.spec.Kind }
 
-// Layout is how servers make up the nodes; Independent for attached nodes.
+// Layout returns how servers are grouped into nodes. It is Independent for attached nodes.
 func (b *Bed) Layout() Layout { return b.spec.Layout }
 
-// Describe names the servers, for people.
+// Describe returns a human-readable description of the servers.
 func (b *Bed) Describe() string {
 	spec := b.spec
 	spec.Nodes = len(b.nodes)
@@ -196,8 +196,8 @@ func (b *Bed) Describe() string {
 // Nodes returns the nodes in order.
 func (b *Bed) Nodes() []*Node { return slices.Clone(b.nodes) }
 
-// Addrs returns what redlock.Dial takes: host:port of each node, or URLs. Those of attached nodes
-// and of nodes with replicas may contain passwords. That of a cluster stands for all of its nodes.
+// Addrs returns the addresses for redlock.Dial, as host:port or URLs. A URL may contain a password. A
+// cluster has one address for all its nodes.
 func (b *Bed) Addrs() []string {
 	if b.urls != nil {
 		return slices.Clone(b.urls)
@@ -209,8 +209,8 @@ func (b *Bed) Addrs() []string {
 	return addrs
 }
 
-// Close removes the nodes and all that they left. Attached nodes go on running. Later calls return
-// the first one's error.
+// Close removes the nodes and their files. Attached nodes keep running. Later calls return the first
+// call's error.
 func (b *Bed) Close() error {
 	b.closing.Do(func() {
 		b.program.close()
@@ -227,8 +227,8 @@ func (b *Bed) Close() error {
 	return b.closed
 }
 
-// ProcessorTime is what the servers of Process nodes have used since their last start. It is known
-// after Close.
+// ProcessorTime returns the CPU time that Process nodes have used since their last start. It is
+// available after Close.
 func (b *Bed) ProcessorTime() (cpu time.Duration) {
 	for _, n := range b.everyNode() {
 		if p, ok := n.backend.(*process); ok {

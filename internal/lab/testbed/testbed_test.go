@@ -49,8 +49,8 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// start starts nodes for one test. Without the kind of node that it needs, the test is skipped, or
-// fails in CI.
+// start starts nodes for one test. If that kind of node is unavailable, the test is skipped, or fails
+// in CI.
 func start(t *testing.T, spec Spec) *Bed {
 	t.Helper()
 	if spec.Kind == Docker && testing.Short() {
@@ -71,7 +71,7 @@ func start(t *testing.T, spec Spec) *Bed {
 	return c
 }
 
-// get returns what a node answers to GET key: "" for no such key.
+// get returns a node's reply to GET key, or "" if the key does not exist.
 func get(t *testing.T, addr, key string) string {
 	t.Helper()
 	client := node.Connect(t.Context(), &redis.Options{Addr: addr}, 2*time.Second)
@@ -106,8 +106,8 @@ func silent(t *testing.T, addr string) bool {
 	return os.IsTimeout(err)
 }
 
-// refuses reports whether addr refuses connections, now or soon: a process that is just being
-// started has copies of this process's sockets for a moment.
+// refuses reports whether addr refuses connections now or shortly. The delay allows for a child process
+// that briefly inherits this process's sockets while it starts.
 func refuses(addr string) bool {
 	return poll(context.Background(), 5*time.Second, func() bool {
 		conn, err := net.Dial("tcp", addr)
@@ -118,7 +118,7 @@ func refuses(addr string) bool {
 	}) == nil
 }
 
-// Every kind of node is killed, restarted, paused and flushed alike, and Close removes it.
+// Every kind of node can be killed, restarted, paused and flushed, and Close removes it.
 func TestNodes(t *testing.T) {
 	for _, kind := range []Kind{Docker, Process, Embedded} {
 		t.Run(string(kind), func(t *testing.T) {
@@ -141,10 +141,10 @@ func TestNodes(t *testing.T) {
 			if got := get(t, n.Addr(), "k"); got != "v" {
 				t.Errorf("after a restart with its data: got %q, want v", got)
 			}
-			if kind == Docker { // and the same for a container that was running before
+			if kind == Docker { // repeat the test for a container that was already running
 				a, err := Attach(ctx, Existing{Addrs: c.Addrs(), Label: label})
 				do("attach", err)
-				other := strings.Replace(n.Addr(), "127.0.0.1", "127.0.0.2", 1) // as on another machine
+				other := strings.Replace(n.Addr(), "127.0.0.1", "127.0.0.2", 1) // as if from another machine
 				if _, err := Attach(ctx, Existing{Addrs: []string{n.Addr(), other}, Label: label}); err == nil {
 					t.Error("one container is attached as two nodes")
 				}
@@ -164,7 +164,7 @@ func TestNodes(t *testing.T) {
 			slot := node.SlotKey("run/slots", 0)
 			set(t, n, slot, 0)
 			set(t, n, "run/1", 0)
-			set(t, n, "run/2", 100*time.Millisecond) // as a node reserves a lock for a waiter
+			set(t, n, "run/2", 100*time.Millisecond) // like a reservation for a waiter
 			keys, err := n.RemoveKeys(ctx, "run/")
 			if do("remove keys", err); !slices.Equal(slices.Sorted(slices.Values(keys)), []string{slot, "run/1"}) || get(t, n.Addr(), "run/1") != "" || get(t, n.Addr(), "k") == "" {
 				t.Errorf("removed %q, want run/1 and a slot", keys)
@@ -186,15 +186,15 @@ func TestNodes(t *testing.T) {
 	}
 }
 
-// Without an image and redis-server, the best kind is nodes in memory, also where Docker could pull
-// an image. The log says what is missing.
+// Without an image or redis-server, the best kind is in-memory nodes, even if Docker could pull an
+// image. The log says what is missing.
 func TestBestTakesWhatIsThere(t *testing.T) {
 	t.Setenv("PATH", "")
 	if path, err := findRedis("redis-server"); err == nil {
 		t.Skip(path, " is found without PATH")
 	}
 	engine := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.Method == http.MethodPost { // as for a pull
+		if r.Method == http.MethodPost { // such as a pull
 			t.Errorf("asked the engine for %s", r.URL)
 		}
 		if !strings.HasSuffix(r.URL.Path, "/_ping") {
@@ -212,16 +212,17 @@ func TestBestTakesWhatIsThere(t *testing.T) {
 	http.DefaultClient.CloseIdleConnections()
 }
 
-// When a run is killed, the next Clean leaves nothing of it. Nodes of a living run stay.
+// After a run is killed, the next Clean removes everything that it left behind. The nodes of a live run
+// are kept.
 func TestCleanRemovesWhatACrashLeft(t *testing.T) {
 	alive := start(t, Spec{Kind: Process, Nodes: 1})
 	for _, kind := range []Kind{Docker, Process} {
 		t.Run(string(kind), func(t *testing.T) {
-			other := start(t, Spec{Kind: kind, Nodes: 1}) // or skip
-			_ = os.RemoveAll(other.dir)                   // as a process sees it that has another /tmp
+			other := start(t, Spec{Kind: kind, Nodes: 1}) // may skip the test
+			_ = os.RemoveAll(other.dir)                   // as seen by a process with a different /tmp
 			victim := exec.Command(os.Args[0])
 			victim.Env = append(os.Environ(), victimVariable+"="+string(kind))
-			out, _ := victim.StdoutPipe() // without files left, Start fails as well
+			out, _ := victim.StdoutPipe() // if this fails, so does Start
 			if err := victim.Start(); err != nil {
 				t.Fatal(err)
 			}
@@ -232,7 +233,7 @@ func TestCleanRemovesWhatACrashLeft(t *testing.T) {
 			if len(addrs) != 2 {
 				t.Fatalf("the victim said %q", line)
 			}
-			_ = other.nodes[0].Kill(t.Context()) // by a fault
+			_ = other.nodes[0].Kill(t.Context()) // as a fault would
 			if removed, err := Clean(t.Context()); removed == 0 || err != nil {
 				t.Errorf("removed %d, %v; want something", removed, err)
 			}
@@ -251,8 +252,8 @@ func TestCleanRemovesWhatACrashLeft(t *testing.T) {
 	}
 }
 
-// A node's clock can be set and made to run fast, keeps that when the node restarts, and leaves
-// other clocks alone.
+// A node's clock can be set and sped up. The change survives a restart, and does not affect other
+// clocks.
 func TestClocks(t *testing.T) {
 	if _, err := Start(t.Context(), Spec{Kind: Embedded, Nodes: 1, Clocks: true}); !errors.Is(err, ErrUnsupported) {
 		t.Errorf("nodes in memory: got %v", err)

@@ -9,27 +9,27 @@ import (
 	"strings"
 )
 
-// Variant is a way in which the servers of many teams differ from those of the manual. A layout with
-// replicas can have several.
+// Variant is a common deviation from the manual's configuration. A layout with replicas can have
+// several.
 type Variant string
 
 const (
 	// MinReplicas sets min-replicas-to-write 1, as Sentinel's own manual advises. A master without a
 	// replica then refuses all writes.
 	MinReplicas Variant = "min-replicas"
-	// OtherData puts the data of another program on the servers, which goes on writing.
+	// OtherData stores another program's data on the servers. That program keeps writing.
 	OtherData Variant = "other-data"
 	// Migration gives a cluster a spare replica, which moves to a shard that has had none for 5 s.
 	Migration Variant = "migration"
-	// Machines puts the servers on three machines, each with one server of every shard and with a
-	// Sentinel. A fault that kills, pauses or isolates a master does that to its whole machine. The
-	// shards of a cluster get two replicas.
+	// Machines distributes the servers over three machines, each of which hosts a Sentinel and one
+	// server of every shard. A fault that kills, pauses or isolates a master affects its whole machine.
+	// Cluster shards get two replicas each.
 	Machines Variant = "machines"
-	// NoLogins leaves out the manual's users, for clients that cannot log in.
+	// NoLogins omits the manual's users, for clients that cannot authenticate.
 	NoLogins Variant = "no-logins"
 )
 
-// ParseVariant reads the name of a variant.
+// ParseVariant parses a variant name.
 func ParseVariant(s string) (Variant, error) {
 	switch v := Variant(strings.ToLower(strings.TrimSpace(s))); v {
 	case MinReplicas, OtherData, Migration, Machines, NoLogins:
@@ -40,7 +40,7 @@ func ParseVariant(s string) (Variant, error) {
 
 func (s Spec) has(v Variant) bool { return slices.Contains(s.Variants, v) }
 
-// checkVariants returns why the layout cannot have its variants, or nil.
+// checkVariants returns an error if the layout does not support its variants.
 func (s Spec) checkVariants() error {
 	switch {
 	case s.Layout == Independent && len(s.Variants) > 0:
@@ -53,12 +53,12 @@ func (s Spec) checkVariants() error {
 	return nil
 }
 
-// entangled reports whether a fault of one shard also reaches the servers of others. Then the bed has
-// one fault of servers at a time.
+// entangled reports whether a fault on one shard also affects the servers of others. If so, the bed
+// injects only one server fault at a time.
 func (s Spec) entangled() bool { return s.has(Machines) || s.has(Migration) }
 
-// machineActions returns what a fault does to the machines of the masters that it hits. It adds the
-// nodes to the injection whose masters are on the same machines, as they can be after failovers.
+// machineActions returns a fault's actions on the machines of the masters that it hits. After a
+// failover, another node's master may be on the same machine, so it adds such nodes to the injection.
 func (b *Bed) machineActions(ctx context.Context, i *Injection) (all []action, _ error) {
 	masters := make([]*Server, len(b.shards))
 	failing := map[string]bool{}
@@ -87,8 +87,8 @@ func (b *Bed) machineActions(ctx context.Context, i *Injection) (all []action, _
 	return all, nil
 }
 
-// regroup finds out which servers each shard has, now that replicas may have migrated. It fails
-// while a server belongs to no shard, or a shard has no replica.
+// regroup rediscovers each shard's servers, since replicas may have migrated. It fails while a server
+// belongs to no shard, or a shard has no replica.
 func (b *Bed) regroup(ctx context.Context) error {
 	replicas := map[string][]*Server{} // by the port of their master
 	for _, s := range b.servers {

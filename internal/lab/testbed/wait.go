@@ -4,17 +4,9 @@ import (
 	"context"
 	"fmt"
 	"time"
-)
 
-// Sleep waits for d, or returns ctx's error when ctx ends first.
-func Sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(d):
-		return nil
-	}
-}
+	"github.com/quorumlock/quorumlock/internal/timing"
+)
 
 // Patiently calls do until it succeeds, up to five times: on a busy machine, a node that was just
 // started may answer late.
@@ -26,19 +18,19 @@ func Patiently(ctx context.Context, do func(context.Context) error) error {
 	}
 }
 
-// poll calls done until it reports true. If ctx or the time is over before that, it returns why.
+// poll calls done until it reports true. It returns an error if ctx is done or limit has elapsed first.
 func poll(ctx context.Context, limit time.Duration, done func() bool) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("not ready after %v", limit))
 	defer cancel()
 	for !done() {
-		if Sleep(ctx, 5*time.Millisecond) != nil {
+		if !timing.Sleep(ctx, 5*time.Millisecond) {
 			return context.Cause(ctx)
 		}
 	}
 	return nil
 }
 
-// detached returns a context for cleaning up after ctx has ended.
+// detached returns a context for cleaning up after ctx is done.
 func detached(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.WithoutCancel(ctx), 30*time.Second)
 }

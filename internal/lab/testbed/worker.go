@@ -16,23 +16,23 @@ import (
 	"time"
 )
 
-// Worker is another process of this program, which does one task. It dies when this process does.
+// Worker is another process of this program that performs one task. It dies when this process does.
 //
-// A worker reads its task with Receive, sends messages, and finishes when Receive returns an error.
-// It exits with 0, or says on standard error why it could not do its task.
+// A worker reads its task with Receive, sends messages, and finishes when Receive returns an error. It
+// exits with status 0, or explains its failure on standard error.
 type Worker struct {
-	Name string // in errors: "process 2"
+	Name string // used in errors, such as "process 2"
 	*Pipe
 	cmd    *exec.Cmd
-	reap   func() // waits until the process has ended
+	reap   func() // waits for the process to exit
 	input  io.Closer
-	stderr bytes.Buffer // to be read when the process has ended
+	stderr bytes.Buffer // read only after the process has exited
 	killed atomic.Bool
-	late   atomic.Bool // it did not end after Stop
+	late   atomic.Bool // it did not exit after Stop
 }
 
-// StartWorker starts cmd, mostly this executable with a hidden command, and sends it its task. The
-// caller receives messages until there is an error, and then calls Wait.
+// StartWorker starts cmd, which is usually this executable with a hidden subcommand, and sends it its
+// task. The caller must receive messages until there is an error, and then call Wait.
 func StartWorker(name string, cmd *exec.Cmd, task any) (*Worker, error) {
 	bind(cmd)
 	w := &Worker{Name: name, cmd: cmd, reap: sync.OnceFunc(func() { _ = cmd.Wait() })}
@@ -49,16 +49,16 @@ func StartWorker(name string, cmd *exec.Cmd, task any) (*Worker, error) {
 	}
 	w.input = input
 	w.Pipe = NewPipe(output, input)
-	_ = w.Send(task) // fails when it has ended already, and Wait tells why
+	_ = w.Send(task) // fails if it has already exited, and Wait then says why
 	return w, nil
 }
 
-// WorkerTimeout is how long a worker may take to start, and to end.
+// WorkerTimeout is how long a worker may take to start or to exit.
 const WorkerTimeout = 30 * time.Second
 
-// StartWorkers starts "process 1" and so on, one for each task, and returns when each has sent a
-// first message: that it is ready. Then it calls ready, which may listen to the worker. If one
-// fails, or ctx ends, none is left.
+// StartWorkers starts one worker per task, named "process 1" and so on. It waits for each one's first
+// message and then calls ready, which may start receiving from that worker. If one fails or ctx is done,
+// it kills them all.
 func StartWorkers[T any](ctx context.Context, tasks []T, command func(i int) *exec.Cmd, ready func(i int, w *Worker)) (all []*Worker, err error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, WorkerTimeout, fmt.Errorf("the processes are not ready after %v", WorkerTimeout))
 	defer cancel()
@@ -85,7 +85,7 @@ func StartWorkers[T any](ctx context.Context, tasks []T, command func(i int) *ex
 	return all, nil
 }
 
-// KillWorkers returns when all have ended.
+// KillWorkers kills the workers and waits until they have exited.
 func KillWorkers(all []*Worker) {
 	for _, w := range all {
 		_ = w.Kill()
@@ -99,8 +99,8 @@ func (w *Worker) Stop(timeout time.Duration) {
 	time.AfterFunc(timeout, func() { _ = w.terminate(&w.late) })
 }
 
-// Wait returns when the worker has ended. What it has sent can no longer be received then. The
-// error says why it did not do its task; it is nil after Kill.
+// Wait waits until the worker has exited, after which its messages can no longer be received. The error
+// says why the worker failed. It is nil after Kill.
 func (w *Worker) Wait() error {
 	w.reap()
 	if w.late.Load() {
@@ -112,10 +112,11 @@ func (w *Worker) Wait() error {
 	return fmt.Errorf("%s failed (%v): %s", w.Name, w.cmd.ProcessState, lastLine(w.stderr.String()))
 }
 
-// Kill ends the worker and all that it started.
+// Kill kills the worker and everything that it started.
 func (w *Worker) Kill() error { return w.terminate(&w.killed) }
 
-// terminate kills the worker, and records why. When it has ended, its process id may be another's.
+// terminate kills the worker and records why. It does nothing once the worker has exited, because its
+// process ID may have been reused.
 func (w *Worker) terminate(why *atomic.Bool) error {
 	if w.cmd.Process.Signal(syscall.Signal(0)) != nil {
 		return nil
@@ -124,10 +125,23 @@ func (w *Worker) terminate(why *atomic.Bool) error {
 	return killGroup(w.cmd)
 }
 
-// Suspend stops the process, which does not notice, until Resume.
+// CutOff is the delay that tells a worker to drop its connections and refuse new ones, until it
+// receives another delay.
+const CutOff = time.Duration(-1)
+
+// SetCut cuts the worker off from the nodes, or reconnects it.
+func (w *Worker) SetCut(cut bool) error {
+	if cut {
+		return w.Send(CutOff)
+	}
+	_ = w.Send(time.Duration(0)) // fails after Stop
+	return nil
+}
+
+// Suspend stops the process until Resume is called.
 func (w *Worker) Suspend() error { return w.cmd.Process.Signal(syscall.SIGSTOP) }
 
-// Resume lets a suspended process go on, unless it was killed meanwhile.
+// Resume resumes a suspended process, unless it has been killed.
 func (w *Worker) Resume() error {
 	if err := w.cmd.Process.Signal(syscall.SIGCONT); !errors.Is(err, os.ErrProcessDone) {
 		return err

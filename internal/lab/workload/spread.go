@@ -16,23 +16,24 @@ type Member struct {
 	Prefix  string
 	MaxKeys int           // as in redlock.SpreadConfig
 	WarmUp  time.Duration // as in redlock.SpreadConfig
-	// Crashes says that the member's process will be killed during the warm-up.
+	// Crashes is set if the member's process will be killed during the warm-up.
 	Crashes bool
 	// AfterLoss is called when a function's lease was lost and its record has ended. The function
 	// hangs for as long as AfterLoss takes. It may be nil.
 	AfterLoss func(r *rand.Rand)
 	List      func(context.Context) ([]string, error)
-	// Serve is the function for one key, until ctx ends or it has done enough.
+	// Serve is the callback for one key. It returns when ctx is done or it has done enough.
 	Serve func(ctx context.Context, h *Holding) error
-	// Linger is for how long the function goes on after Serve, at most. Meanwhile no other owner
-	// may begin.
+	// Linger is the longest time that the callback keeps running after Serve returns. No other owner may
+	// begin during that time.
 	Linger time.Duration
-	// Record gets the membership when it begins, without its end, and again when ctx or Spread ends.
+	// Record is called when the membership begins, and again with its end time when ctx is done or
+	// Spread returns.
 	Record func(history.Member)
 }
 
-// Spread shares the keys of a list with other clients until ctx ends, and returns the error of
-// Spread. It records each call of the function as an attempt.
+// Spread shares the keys of a list with other clients until ctx is canceled, and returns Spread's
+// error. It records each call of the function as an attempt.
 func (c *Client) Spread(ctx context.Context, m Member) error {
 	member := history.Member{Client: c.Number, Process: c.Process, MaxKeys: m.MaxKeys, Crashes: m.Crashes}
 	member.From = c.Now()
@@ -69,8 +70,8 @@ func (c *Client) Spread(ctx context.Context, m Member) error {
 	return spreader.Run(ctx)
 }
 
-// linger lets a function of Spread go on for d. Only the loss of its lease ends the record sooner.
-// If the lease ends otherwise, the key must stay the function's for as long as it was trusted.
+// linger keeps a Spread callback running for d. Only the loss of its lease ends the record sooner. If
+// the lease ends in another way, the callback must keep its key for as long as the lease was valid.
 func (h *Holding) linger(d time.Duration) {
 	c := h.client
 	end := c.Now() + d
@@ -82,5 +83,5 @@ func (h *Holding) linger(d time.Duration) {
 	}
 }
 
-// Random returns the source of the goroutine that holds the lease.
+// Random returns the random source for the goroutine that holds the lease.
 func (h *Holding) Random() *rand.Rand { return h.client.Random }

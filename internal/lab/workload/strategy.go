@@ -11,23 +11,24 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// Strategy is how a client locks: one method of the library, and what package history must know of
-// it.
+// Strategy is one of the library's locking methods, together with what package history needs to know
+// about it.
 type Strategy struct {
 	Locks  Resource
-	Waits  bool // while another client holds the key
-	Fenced bool // mode Plain does not have it
-	Shared bool // it is one of readers
-	weight int  // how often [Draw] chooses it
+	Waits  bool // it waits while another client holds the key
+	Fenced bool // Plain mode does not support it
+	Shared bool // it takes a read lock
+	weight int  // relative probability that [Draw] chooses it
 
-	// A strategy has one of these. acquire returns a lease, and run has one while it calls use.
+	// Exactly one of these is set. acquire returns a lease, whereas run holds one while it calls use.
 	acquire func(ctx context.Context, t target) (*redlock.Lease, error)
 	run     func(ctx context.Context, t target, use func(context.Context, *redlock.Lease)) error
 	method  string // the name of the method that run calls
 	again   bool   // run locks again after it has lost a lease
 }
 
-// Runs reports whether the strategy has its lease while a function runs, and releases it itself.
+// Runs reports whether the strategy holds its lease while a function runs, and then releases it
+// automatically.
 func (w *Strategy) Runs() bool { return w.run != nil }
 
 // Resource is what a strategy locks.
@@ -46,15 +47,15 @@ const Slots = 2
 type target struct {
 	locker    *redlock.Locker
 	semaphore *redlock.Semaphore
-	keys      []string // as the nodes have them
+	keys      []string // as stored on the nodes
 	detach    func(context.Context, *redlock.Lease) (ticket string, err error)
 }
 
-// Strategies are those from which the simulator and chaos runs draw. A new strategy needs only a
-// place here.
+// Strategies lists the strategies that the simulator and chaos runs draw from. A new strategy only needs
+// to be added here.
 var Strategies = []*Strategy{Lock, TryLock, Do, Elect, LockAll, TryLockAll, Acquire, TryAcquire, RLock, TryRLock, RDo}
 
-// Each of these strategies calls the method of its name.
+// Each of these strategies calls the method of the same name.
 var (
 	Lock = &Strategy{
 		Waits: true, weight: 6,
@@ -82,7 +83,7 @@ var (
 		run: func(ctx context.Context, t target, use func(context.Context, *redlock.Lease)) error {
 			return t.locker.Elect(ctx, t.keys[0], func(ctx context.Context, term uint64) error {
 				lease := redlock.FromContext(ctx)
-				if term != lease.Fence() { // package history sees only the fence
+				if term != lease.Fence() { // package history sees only the fencing token
 					panic(fmt.Sprintf("a leader has term %d but fencing token %d", term, lease.Fence()))
 				}
 				use(ctx, lease)
@@ -137,12 +138,12 @@ var (
 	}
 )
 
-// Draw returns one of the [Strategies] that the mode has.
+// Draw returns a random element of [Strategies] that the mode supports.
 func Draw(r *rand.Rand, plain bool) *Strategy {
 	return draw(r, func(strategy *Strategy) bool { return !plain || !strategy.Fenced })
 }
 
-// DrawReader returns one of the [Strategies] of readers.
+// DrawReader returns a random strategy that takes a read lock.
 func DrawReader(r *rand.Rand) *Strategy {
 	return draw(r, func(strategy *Strategy) bool { return strategy.Shared })
 }
@@ -157,10 +158,10 @@ func draw(r *rand.Rand, fits func(*Strategy) bool) *Strategy {
 	return lots[r.IntN(len(lots))]
 }
 
-// Keys are what the clients of a run share.
+// Keys holds the keys that the clients of a run share.
 type Keys struct {
-	Single    []string // for strategies that lock one key; a key that stands twice is drawn more often
-	Sets      []string // for those that lock two
+	Single    []string // for strategies that lock one key; a key that appears twice is drawn more often
+	Sets      []string // for strategies that lock two keys
 	Semaphore string
 }
 
@@ -176,7 +177,7 @@ func (k Keys) Draw(r *rand.Rand, strategy *Strategy) []string {
 	return []string{k.Single[r.IntN(len(k.Single))]}
 }
 
-// Once returns the strategy that runs a job, whose key stays for atLeast.
+// Once returns a strategy that runs a job, whose key stays locked for atLeast.
 func Once(atLeast time.Duration) *Strategy {
 	return &Strategy{
 		Fenced: true, method: "Once",
@@ -189,11 +190,11 @@ func Once(atLeast time.Duration) *Strategy {
 	}
 }
 
-// ErrTicketLeft matches the error of [ByTicket] when the ticket stays until it expires.
+// ErrTicketLeft matches the error from [ByTicket] if the ticket remains on the nodes until it expires.
 var ErrTicketLeft = errors.New("the ticket remains until it expires")
 
-// ByTicket locks a key, detaches the lease, and resumes the ticket, as a process does that goes on
-// with the lock of another one.
+// ByTicket locks a key, detaches the lease, and resumes the ticket, as when one process takes over
+// another's lock.
 var ByTicket = &Strategy{
 	Waits: true, Fenced: true,
 	acquire: func(ctx context.Context, t target) (*redlock.Lease, error) {
@@ -213,7 +214,7 @@ var ByTicket = &Strategy{
 	},
 }
 
-// Resume returns the strategy that resumes a ticket, which stands for such a resource.
+// Resume returns the strategy that resumes a ticket for the given kind of resource.
 func Resume(ticket string, locks Resource) *Strategy {
 	return &Strategy{
 		Locks: locks, Fenced: true,

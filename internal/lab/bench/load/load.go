@@ -8,6 +8,7 @@ package load
 import (
 	"context"
 	"errors"
+	"sort"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -18,45 +19,51 @@ type Lease interface {
 	Unlock(context.Context) error
 }
 
-// Lock takes the next lock of one worker.
+// Lock acquires a worker's next lock.
 type Lock func(context.Context) (Lease, error)
 
-// Spec is what the workers do.
+// Spec describes what the workers do.
 type Spec struct {
 	Workers int
-	// NewLock returns how a worker locks. Workers are counted from 0.
+	// NewLock returns a worker's lock function. Workers are numbered from 0.
 	NewLock func(worker int) Lock
 	// Hold is how long each lock is held.
 	Hold time.Duration
-	// HoldUntil, if it is not nil, waits for the end of each hold instead of a timer.
+	// SleepUntil, if not nil, replaces Go's timers for holds and due times. Those fire up to 1 ms late,
+	// which would count as lock latency. It must return soon after its context is canceled.
+	SleepUntil func(context.Context, time.Time)
+	// HoldUntil, if not nil, takes precedence over SleepUntil for holds.
 	HoldUntil func(time.Time)
 	// ThinkTime is how long a worker waits after each cycle.
 	ThinkTime time.Duration
-	// Due returns when a cycle of a worker has to begin, as the time since the beginning of the load.
-	// If it is nil, a cycle is due when the one before has ended.
+	// Due returns when a worker's cycle should start, relative to the start of the load. It must not
+	// decrease from one cycle to the next. If Due is nil, each cycle starts when the previous one ends.
 	Due func(worker, cycle int) time.Duration
-	// Record gets each cycle when it has ended. Workers call it at the same time.
+	// Warmup is the first part of the load. Cycles that are due during it are skipped if they have not
+	// started by its end, so that its backlog does not delay later ones.
+	Warmup time.Duration
+	// Record is called at the end of each cycle. Workers call it concurrently.
 	Record func(Cycle)
 }
 
-// Cycle is one call that locks and, if it succeeds, one that unlocks.
+// Cycle is one attempt to lock, followed by an unlock if it succeeded.
 type Cycle struct {
 	Worker int
 	Due    time.Time
 	Ended  time.Time
-	// Lock counts from Due, also if the worker was late. So a stall shows in every lock that it has
-	// delayed.
+	// Lock is measured from Due, even if the worker was late. A stall therefore shows in every lock that
+	// it delayed.
 	Lock   time.Duration
 	Unlock time.Duration
 	Locked bool
-	// Err is the error of the call that unlocks if Locked, and otherwise of the one that locks.
+	// Err is the error from unlocking if Locked is true, and from locking otherwise.
 	Err error
-	// Abandoned says that the load was stopped while the worker waited for its lock.
+	// Abandoned reports that the load was stopped while the worker was waiting for its lock.
 	Abandoned bool
 }
 
-// errorPause is how long a worker waits after it got no lock. Errors that come at once are not the
-// load.
+// errorPause is how long a worker waits after a failed attempt, so that immediate errors do not
+// turn it into a busy loop.
 const errorPause = 10 * time.Millisecond
 
 // Generator is a set of workers.
@@ -65,22 +72,27 @@ type Generator struct {
 	workers sync.WaitGroup
 	cancel  context.CancelFunc
 
-	// waiting says when the call of each worker was due, in Unix nanoseconds; 0: it does not wait.
-	waiting []atomic.Int64
+	waiting []atomic.Int64 // when each worker's pending call was due, in Unix nanoseconds, or 0
+	started []atomic.Int64 // how many cycles each worker has started or skipped
 
 	scheduled  chan struct{} // closed when begin and end are set
 	begin, end time.Time
 }
 
-// New starts workers that wait for [Generator.Schedule]. If each began at once, the first thousands
-// would leave no processor time to start the others. They end with ctx, or by [Generator.Stop].
+// New starts workers that wait for [Generator.Schedule]. If they started locking immediately, the first
+// few thousand would leave no CPU time to start the rest. They run until ctx is canceled or
+// [Generator.Stop] is called.
 func New(ctx context.Context, spec Spec) *Generator {
+	if spec.SleepUntil == nil {
+		spec.SleepUntil = func(ctx context.Context, t time.Time) { sleep(ctx, time.Until(t)) }
+	}
 	g := &Generator{
+		started:   make([]atomic.Int64, spec.Workers),
 		spec:      spec,
 		waiting:   make([]atomic.Int64, spec.Workers),
 		scheduled: make(chan struct{}),
 	}
-	// Not a deadline: clients look at deadlines, and lock for a shorter time.
+	// Don't use a deadline, because some clients would shorten their TTL to fit it.
 	ctx, g.cancel = context.WithCancel(ctx)
 	for worker := range spec.Workers {
 		lock := spec.NewLock(worker)
@@ -89,14 +101,14 @@ func New(ctx context.Context, spec Spec) *Generator {
 	return g
 }
 
-// Schedule lets the workers do the cycles that are due from begin on and before end. It returns at
-// once. Call it exactly once, before Stop.
+// Schedule lets the workers run the cycles that are due between begin and end. It does not
+// block. Call it exactly once, before Stop.
 func (g *Generator) Schedule(begin, end time.Time) {
 	g.begin, g.end = begin, end
 	close(g.scheduled)
 }
 
-// Waiting returns for how long each worker that waits for a lock has been waiting.
+// Waiting returns how long each pending lock call has been due.
 func (g *Generator) Waiting() []time.Duration {
 	var all []time.Duration
 	for worker := range g.waiting {
@@ -107,7 +119,43 @@ func (g *Generator) Waiting() []time.Duration {
 	return all
 }
 
-// Stop cancels the calls that are under way, and returns when all cycles are recorded.
+// Backlog reports the cycles that are due but have not started, because their worker is behind. It passes
+// them to add in groups of up to 0.5% of a worker's backlog, with the time since the group's middle cycle
+// was due. Without [Spec.Due] there is no backlog.
+func (g *Generator) Backlog(add func(waited time.Duration, cycles int64)) {
+	if g.spec.Due == nil {
+		return
+	}
+	now := time.Since(g.begin)
+	for worker := range g.started {
+		first := g.skipWarmup(worker, int(g.started[worker].Load()))
+		count := g.firstDue(worker, first, min(now+1, g.end.Sub(g.begin))) - first
+		for done, group := 0, 1+count/200; done < count; done += group {
+			size := min(group, count-done)
+			add(now-g.spec.Due(worker, first+done+size/2), int64(size))
+		}
+	}
+}
+
+// skipWarmup returns the cycle that a worker should run instead of next; see [Spec.Warmup].
+func (g *Generator) skipWarmup(worker, next int) int {
+	if time.Since(g.begin) < g.spec.Warmup {
+		return next
+	}
+	return g.firstDue(worker, next, g.spec.Warmup)
+}
+
+// firstDue returns the first of a worker's cycles, starting with from, that is not due before at.
+func (g *Generator) firstDue(worker, from int, at time.Duration) int {
+	reached := func(n int) bool { return g.spec.Due(worker, from+n) >= at }
+	limit := 1
+	for !reached(limit) {
+		limit *= 2
+	}
+	return from + sort.Search(limit, reached)
+}
+
+// Stop cancels the pending calls, and returns when all cycles have been recorded.
 func (g *Generator) Stop() {
 	g.cancel()
 	g.workers.Wait()
@@ -120,12 +168,14 @@ func (g *Generator) work(ctx context.Context, worker int, lock Lock) {
 	sleep(ctx, time.Until(due))
 	for number := 0; ; number++ {
 		if g.spec.Due != nil {
+			number = g.skipWarmup(worker, number)
 			due = g.begin.Add(g.spec.Due(worker, number))
-			sleep(ctx, time.Until(due))
+			g.spec.SleepUntil(ctx, due)
 		}
 		if ctx.Err() != nil || !due.Before(g.end) {
 			return
 		}
+		g.started[worker].Store(int64(number) + 1)
 		cycle := g.cycle(ctx, worker, lock, due)
 		g.spec.Record(cycle)
 		if !cycle.Locked {
@@ -142,7 +192,7 @@ func (g *Generator) cycle(ctx context.Context, worker int, lock Lock, due time.T
 	now := time.Now()
 	c := Cycle{Worker: worker, Due: due, Ended: now, Lock: now.Sub(due), Err: err}
 	c.Abandoned = err != nil && ctx.Err() != nil
-	if !c.Abandoned { // otherwise Waiting goes on counting the call
+	if !c.Abandoned { // otherwise Waiting keeps counting the call
 		g.waiting[worker].Store(0)
 	}
 	if err != nil {
@@ -151,8 +201,8 @@ func (g *Generator) cycle(ctx context.Context, worker int, lock Lock, due time.T
 	c.Locked = true
 	if g.spec.HoldUntil != nil {
 		g.spec.HoldUntil(now.Add(g.spec.Hold))
-	} else {
-		sleep(ctx, g.spec.Hold)
+	} else if g.spec.Hold > 0 {
+		g.spec.SleepUntil(ctx, now.Add(g.spec.Hold))
 	}
 	unlocking := time.Now()
 	c.Err = lease.Unlock(ctx)
@@ -161,7 +211,7 @@ func (g *Generator) cycle(ctx context.Context, worker int, lock Lock, due time.T
 	return c
 }
 
-// sleep waits for d, or until ctx ends.
+// sleep waits for d, or until ctx is canceled.
 func sleep(ctx context.Context, d time.Duration) {
 	if d <= 0 {
 		return
@@ -172,8 +222,8 @@ func sleep(ctx context.Context, d time.Duration) {
 	}
 }
 
-// LockMany takes count locks at the same time. They are for holding beside the load, to see whether
-// it makes them get lost.
+// LockMany acquires count locks concurrently. Callers hold them during the load, to see whether it
+// causes any to be lost.
 func LockMany[L any](count int, lock func(number int) (L, error)) ([]L, error) {
 	leases := make([]L, count)
 	errs := make([]error, count)

@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// slowLease takes that long to unlock.
+// slowLease is a lease that takes this long to unlock.
 type slowLease time.Duration
 
 func (d slowLease) Unlock(context.Context) error {
@@ -19,7 +19,7 @@ func (d slowLease) Unlock(context.Context) error {
 	return nil
 }
 
-// run has one worker lock for a second. It returns the cycles, and who was waiting at the end.
+// run lets one worker lock for a second. It returns the cycles, and the calls still pending at the end.
 func run(t *testing.T, spec Spec, lock Lock) (cycles []Cycle, waiting []time.Duration) {
 	spec.Workers = 1
 	spec.NewLock = func(int) Lock { return lock }
@@ -32,7 +32,7 @@ func run(t *testing.T, spec Spec, lock Lock) (cycles []Cycle, waiting []time.Dur
 	return cycles, waiting
 }
 
-// The time for which a lock is held counts in neither latency, and no cycle begins after the end.
+// The hold time counts toward neither latency, and no cycle starts after the end.
 func TestCycles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cycles, waiting := run(t, Spec{Hold: 70 * time.Millisecond}, func(context.Context) (Lease, error) {
@@ -50,7 +50,7 @@ func TestCycles(t *testing.T) {
 	})
 }
 
-// A worker that is late counts from when its cycle was due.
+// A late worker measures latency from the time its cycle was due.
 func TestLateWorker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		due := func(_, cycle int) time.Duration { return time.Duration(cycle) * 250 * time.Millisecond }
@@ -68,7 +68,26 @@ func TestLateWorker(t *testing.T) {
 	})
 }
 
-// A call that never gets its lock is seen waiting, and is recorded as abandoned.
+// Holds and due times both use SleepUntil.
+func TestSleepUntil(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var slept []int64
+		began := time.Now()
+		run(t, Spec{
+			Hold: time.Millisecond,
+			Due:  func(_, cycle int) time.Duration { return time.Duration(cycle) * 500 * time.Millisecond },
+			SleepUntil: func(_ context.Context, until time.Time) {
+				slept = append(slept, until.Sub(began).Milliseconds())
+				time.Sleep(time.Until(until))
+			},
+		}, func(context.Context) (Lease, error) { return slowLease(0), nil })
+		if want := []int64{0, 1, 500, 501, 1000}; !slices.Equal(slept, want) {
+			t.Errorf("slept until %v ms, want %v", slept, want)
+		}
+	})
+}
+
+// A call that never gets its lock is reported as waiting, and is recorded as abandoned.
 func TestAbandonedCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cycles, waiting := run(t, Spec{}, func(ctx context.Context) (Lease, error) {

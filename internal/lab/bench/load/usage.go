@@ -7,14 +7,14 @@ import (
 	"time"
 )
 
-// ProcessorTime is the time that all cores have worked for this process.
+// ProcessorTime returns this process's total CPU time.
 func ProcessorTime() time.Duration {
 	var u syscall.Rusage
-	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u) // fails only for wrong arguments
+	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u) // fails only on invalid arguments
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// Memory is how many bytes Go's runtime has taken from the system and not given back.
+// Memory returns the number of bytes that the Go runtime has obtained from the OS and not released.
 func Memory() uint64 {
 	samples := []metrics.Sample{
 		{Name: "/memory/classes/total:bytes"},
@@ -24,7 +24,8 @@ func Memory() uint64 {
 	return samples[0].Value.Uint64() - samples[1].Value.Uint64()
 }
 
-// Allocations is how often this process has allocated memory. It stops all goroutines for a moment.
+// Allocations returns the number of heap allocations in this process so far. It briefly stops the
+// world.
 func Allocations() uint64 {
 	var stats runtime.MemStats
 	runtime.ReadMemStats(&stats)

@@ -24,17 +24,17 @@ import (
 	"strings"
 )
 
-// goVersion is the release of Go for whose sources the edits are written. That they still apply to
-// another release does not show that they are enough there.
+// goVersion is the Go release that the edits were written for. They may apply cleanly to another
+// release without being sufficient to make it deterministic.
 const goVersion = "go1.26"
 
 //go:embed runtime.go.txt
 var added string
 
-// edit replaces a text that stands once in a file. In the new one, $0 is the old one.
+// edit replaces a string that occurs exactly once in a file. In new, $0 expands to old.
 type edit struct{ file, old, new string }
 
-// The files are those of Go, unless they begin with a dot.
+// Paths are relative to Go's source tree, unless they start with a dot.
 var edits = []edit{
 	// Which goroutine runs next.
 	{"runtime/proc.go", "func runqput(pp *p, gp *g, next bool) {",
@@ -45,20 +45,21 @@ var edits = []edit{
 	{"runtime/proc.go", "func gosched_m(gp *g) {", "$0\nreplayLeave(gp)"},
 	{"runtime/proc.go", "if preempted && sched.gcwaiting.Load() {", "if replayWaits(gp) || preempted && sched.gcwaiting.Load() {"},
 	{"runtime/proc.go", "func gdestroy(gp *g) {", "$0\nreplayLeave(gp)"},
-	// A mutex is passed on in another way after a millisecond of real time.
+	// A mutex switches to starvation mode after a millisecond of real time.
 	{"runtime/sema.go", "func internal_sync_nanotime() int64 {", "$0\nif replayRuns() { return getg().bubble.now }"},
-	// Which case of a select wins, and which timer of one moment is first.
+	// Which select case wins, and the order of timers that fire at the same instant.
 	{"runtime/select.go", "cheaprandn(uint32(norder + 1))", "replayTie(gp.bubble != nil) % uint32(norder+1)"},
 	{"runtime/time.go", "t.rand = cheaprand()", "t.rand = replayTie(true)"},
-	// The order of maps.
+	// Map iteration order.
 	{"runtime/rand.go", "func rand() uint64 {", "$0\nif replayRuns() { return replay.steady }"},
 	{"runtime/alg.go", "func alginit() {", "$0\nif hashkey = [4]uintptr{m5, m5 >> 1, m5 >> 2, m5 >> 3}; true { return }"},
 	{"runtime/hash64.go", "\ta := r8(p)\n", "a := replayKey(p)\n"},
-	// What a pool has depends on when garbage was collected, and go-redis keeps timers in one.
+	// The contents of a sync.Pool depend on when the garbage collector ran, and go-redis keeps timers
+	// in one.
 	{"sync/pool.go", "func (p *Pool) Put(x any) {", "$0\nif true { return }"},
-	// Pauses of the library.
+	// The library's random delays.
 	{"math/rand/v2/rand.go", "runtime_rand runtime.rand", "runtime_rand runtime.replayRand"},
-	// The moments at which leases are extended follow from when the process has started.
+	// Renewal times depend on when the process started.
 	{"./clock/clock.go", "time.Now().Add(-50 * 365 * 24 * time.Hour)", "time.Unix(0, 0)"},
 }
 
@@ -89,7 +90,7 @@ func main() {
 	fmt.Println("-tags=replay -overlay=" + file)
 }
 
-// toolchain is an installation of Go, as go env describes it.
+// toolchain is a Go installation, as described by go env.
 type toolchain struct{ GOROOT, GOMODCACHE, GOVERSION string }
 
 func readToolchain() (t toolchain, _ error) {
@@ -100,8 +101,8 @@ func readToolchain() (t toolchain, _ error) {
 	return t, json.Unmarshal(out, &t)
 }
 
-// edit puts the edited files into texts, by their absolute paths. A file that texts has already is
-// edited there. An error says why the toolchain cannot use the overlay.
+// edit stores the edited files in texts, keyed by absolute path. A file that is already in texts is
+// edited in place. The error explains why the toolchain cannot use the overlay.
 func (t toolchain) edit(texts map[string]string) error {
 	switch {
 	case !strings.HasPrefix(t.GOVERSION+".", goVersion+"."):
@@ -136,11 +137,11 @@ func (t toolchain) edit(texts map[string]string) error {
 	return nil
 }
 
-// overlay is the content of the file that go's flag -overlay names.
+// overlay is the format of the file passed to go's -overlay flag.
 type overlay struct{ Replace map[string]string }
 
-// readOverlay returns the texts of an overlay, by the files that they replace. Without a name, it
-// returns an empty map.
+// readOverlay returns an overlay's contents, keyed by the files that they replace. If the name is
+// empty, it returns an empty map.
 func readOverlay(name string) (texts map[string]string, _ error) {
 	texts = make(map[string]string)
 	if name == "" {
@@ -164,14 +165,14 @@ func readOverlay(name string) (texts map[string]string, _ error) {
 	return texts, nil
 }
 
-// writeOverlay writes the texts into a folder, and returns the name of their overlay.
+// writeOverlay writes texts to a directory, and returns the path of the overlay file.
 func writeOverlay(folder string, texts map[string]string) (name string, _ error) {
 	if err := os.MkdirAll(folder, 0o755); err != nil {
 		return "", err
 	}
 	o := overlay{Replace: make(map[string]string)}
 	for _, file := range slices.Sorted(maps.Keys(texts)) {
-		// The ending keeps go from taking the folder for a package.
+		// The file extension keeps go from treating the directory as a package.
 		o.Replace[file] = filepath.Join(folder, fmt.Sprint(len(o.Replace), "-", filepath.Base(file), ".txt"))
 		if err := os.WriteFile(o.Replace[file], []byte(texts[file]), 0o644); err != nil {
 			return "", err

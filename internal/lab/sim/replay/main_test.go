@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// A toolchain that cannot use the overlay is refused with its reason, in one line.
+// A toolchain that cannot use the overlay is rejected with a one-line reason.
 func TestRefusedToolchains(t *testing.T) {
 	changed := t.TempDir()
 	file := filepath.Join(changed, "src", edits[0].file)

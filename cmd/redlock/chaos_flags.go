@@ -1,0 +1,73 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+)
+
+// This file defines the types of redlock chaos's flags.
+
+const chaosNodesUsage = layoutsUsage + ", or 1 for a single server"
+
+// chaosNodesFlag is like [nodesFlag], but also accepts a single node.
+type chaosNodesFlag struct{ *nodesFlag }
+
+func (f chaosNodesFlag) Set(s string) error {
+	kind, count, hasKind := strings.Cut(s, ":")
+	if !hasKind {
+		count = s
+	}
+	switch n, err := strconv.Atoi(count); {
+	case err != nil || n >= 3 && n <= 15:
+		return f.nodesFlag.Set(s)
+	case n != 1:
+		return fmt.Errorf("the number of nodes must be an odd number from 1 to 15, not %d", n)
+	}
+	*f.nodesFlag = nodesFlag{Nodes: 1, Variants: f.Variants}
+	if hasKind {
+		return f.nodesFlag.Set(kind)
+	}
+	return nil
+}
+
+// revisionsFlag collects the comma-separated revisions of all --mix flags.
+type revisionsFlag []string
+
+func (r *revisionsFlag) String() string { return strings.Join(*r, ",") }
+
+func (r *revisionsFlag) Type() string { return "string" }
+
+func (r *revisionsFlag) Set(list string) error {
+	*r = append(*r, strings.FieldsFunc(list, func(c rune) bool { return c == ',' })...)
+	return nil
+}
+
+// variantsFlag collects the comma-separated variants of all --variant flags.
+type variantsFlag []testbed.Variant
+
+func (v *variantsFlag) String() string {
+	var names []string
+	for _, variant := range *v {
+		names = append(names, string(variant))
+	}
+	return strings.Join(names, ",")
+}
+
+func (v *variantsFlag) Type() string { return "string" }
+
+func (v *variantsFlag) Set(list string) error {
+	for name := range strings.SplitSeq(list, ",") {
+		variant, err := testbed.ParseVariant(name)
+		if err != nil {
+			return err
+		}
+		if !slices.Contains(*v, variant) {
+			*v = append(*v, variant)
+		}
+	}
+	return nil
+}

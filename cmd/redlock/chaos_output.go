@@ -1,0 +1,102 @@
+package main
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
+	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/report"
+)
+
+// This file prints the events and the verdict of a chaos run.
+
+// plainEvents shows events as lines, and every five seconds how the clients are doing.
+func plainEvents(w io.Writer) func(chaos.Event) {
+	next := time.Duration(0)
+	return func(e chaos.Event) {
+		text := e.Text
+		if e.Sample != nil && e.At >= next {
+			text, next = sampleText(e.Sample), e.At+5*time.Second
+		}
+		if text != "" {
+			fmt.Fprint(w, entry(fmt.Sprintf("redlock: chaos: %6.2fs", e.At.Seconds()), plain, text))
+		}
+	}
+}
+
+func sampleText(s *chaos.Sample) string {
+	text := report.Grouped(int(float64(s.Leases)/s.Length.Seconds())) + " leases/s"
+	if s.P50 > 0 {
+		text += fmt.Sprintf(", p50 %s, p99 %s", report.Short(s.P50), report.Short(s.P99))
+	}
+	if s.Failed > 0 {
+		text += fmt.Sprintf(", failed calls: %d", s.Failed)
+	}
+	return text
+}
+
+// jsonEvents prints events as objects, one in a line.
+func jsonEvents(w io.Writer) func(chaos.Event) {
+	enc := json.NewEncoder(w)
+	return func(e chaos.Event) { _ = enc.Encode(e) }
+}
+
+// printVerdict prints the last object.
+func printVerdict(w io.Writer, r *chaos.Report) {
+	_ = json.NewEncoder(w).Encode(struct {
+		Verdict       history.Verdict `json:"verdict"`
+		Command       string          `json:"command"`
+		Nodes         string          `json:"nodes"`
+		Costs         []history.Cost  `json:"costs,omitempty"`
+		TTL           time.Duration   `json:"ttl"`
+		MaxTTL        time.Duration   `json:"max_ttl"`
+		LongestOutage time.Duration   `json:"longest_outage"`
+		Tested        *chaos.Tested   `json:"tested,omitempty"`
+	}{r.Verdict, r.Command, r.Nodes, r.Costs, r.TTL, r.MaxTTL, r.LongestOutage, r.Tested})
+}
+
+// verdictText returns a line for each guarantee, followed by the verdict.
+func verdictText(run *chaos.Report, paint palette) (text string) {
+	v := run.Verdict
+	signs := map[history.Outcome]string{history.Pass: paint.good("ok  "), history.Fail: paint.bad("FAIL"), history.Unknown: "?   "}
+	if len(v.Results) > 0 {
+		text = paint.faint(fmt.Sprintf("        %-60s %10s", "guarantee", "samples")) + "\n"
+	}
+	for _, r := range v.Results {
+		text += fmt.Sprintf("  %s  %-60s %s\n", signs[r.Outcome], r.Promise, paint.faint(fmt.Sprintf("%10s", report.Grouped(r.Samples))))
+		for _, p := range r.Problems[:min(3, len(r.Problems))] {
+			text += entry("      ", plain, p.Text)
+		}
+	}
+	for _, why := range v.Why {
+		text += entry("  ?   ", plain, why)
+	}
+	switch v.Outcome {
+	case history.Pass:
+		return text + entry("pass", paint.good, run.Summary())
+	case history.Fail:
+		return text + entry("FAIL", paint.bad, run.Summary())
+	}
+	return text + entry("inconclusive", paint.bold, run.Summary())
+}
+
+// argument matches one shell word as command quotes it, along with a flag that precedes it.
+var argument = regexp.MustCompile(`(--[a-z-]+ )?('[^']*'|\\'|[^ '])+`)
+
+// rerunText wraps a command with backslashes, so that it fits the terminal and can still be pasted.
+func rerunText(command string) (text string) {
+	const label, continued = "rerun  ", " \\"
+	line := label
+	for _, word := range argument.FindAllString(command, -1) {
+		if len(line+" "+word+continued) > pageWidth {
+			text, line = text+line+continued+"\n", strings.Repeat(" ", len(label)+2)
+		}
+		line += " " + word
+	}
+	return text + line + "\n"
+}

@@ -1,0 +1,80 @@
+package main
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+)
+
+// stored returns the settings, restart waits and lists of nodes on d and e, which start out empty.
+func (w *world) stored() (values []string) {
+	for _, n := range w.nodes[3:] {
+		for _, key := range []string{node.MetaKey, "quorumlock:nodes"} {
+			value, _ := n.Get(key) // A missing key counts as an empty value.
+			values = append(values, value)
+		}
+	}
+	return values
+}
+
+// startFirstWait makes a client with the default settings start the first restart wait on d and e.
+func (w *world) startFirstWait() {
+	w.Helper()
+	if o := w.run("lock", "-a", "d,e", "--wait", "1s", "k"); o.code == exitPass {
+		w.Fatal("got a lock during the first restart wait")
+	}
+	if slices.Contains(w.stored(), "") {
+		w.Fatalf("the client did not set up the nodes: %q", w.stored())
+	}
+}
+
+// During the first restart wait, init refuses other settings, and leaves the nodes as they are.
+func TestInitRefusesDuringFirstWait(t *testing.T) {
+	for name, c := range map[string]struct {
+		maxTTLVariable string
+		args           []string
+		want           string
+	}{
+		"shorter variable": {"10s", []string{"-a", "d,e"}, "MaxTTL 30s"},
+		"longer variable":  {"1m", []string{"-a", "d,e"}, "MaxTTL 30s"},
+		"shorter flag":     {"", []string{"-a", "d,e", "--max-ttl", "10s"}, "MaxTTL 30s"},
+		"longer flag":      {"", []string{"-a", "d,e", "--max-ttl", "1m"}, "MaxTTL 30s"},
+		"deployment":       {"", []string{"-a", "d,e", "--deployment", "shop"}, `Deployment ""`},
+		"fewer nodes":      {"", []string{"-a", "d"}, "set up for 2 nodes"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(w *world) {
+				w.startFirstWait()
+				before := w.stored()
+				t.Setenv("REDLOCK_MAX_TTL", c.maxTTLVariable)
+				w.expect(w.run(append([]string{"init"}, c.args...)...), exitFail, c.want)
+				if after := w.stored(); !slices.Equal(after, before) {
+					w.Errorf("init changed the nodes from %q to %q", before, after)
+				}
+				t.Setenv("REDLOCK_MAX_TTL", "")
+				w.expect(w.run("init", "-a", "d,e"), exitPass, "2 of 2 nodes grant locks")
+			})
+		})
+	}
+}
+
+// Neither looking at new nodes nor a refused init stores settings that a later init must match.
+func TestInitAfterCommandsThatStoreNothing(t *testing.T) {
+	for _, first := range [][]string{{"status"}, {"status", "k"}, {"doctor"}, {"nodes"}, {"list"}, {"init", "--durable"}} {
+		inWorld(t, func(w *world) {
+			w.nodes[3].StopSaving() // so that --durable is refused
+			for range 2 {
+				w.run(append(first, "-a", "d,e")...)
+				time.Sleep(time.Second)
+			}
+			if stored := w.stored(); slices.Max(stored) != "" {
+				w.Errorf("%q stored %q", first, stored)
+			}
+			t.Setenv("REDLOCK_MAX_TTL", "10s")
+			w.expect(w.run("init", "-a", "d,e", "--deployment", "shop"), exitPass, "2 of 2 nodes grant locks")
+			t.Setenv("REDLOCK_MAX_TTL", "")
+		})
+	}
+}

@@ -1,0 +1,184 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/timing"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file follows one-redis.md, starting from a server with Redis's default settings.
+
+const (
+	startWithOne = "Start with one Redis"
+	// oneRedisMaxWait is the MaxWait that the page recommends.
+	oneRedisMaxWait = 10 * time.Second
+)
+
+// After the steps of one-redis.md, no request fails: neither at the first start, nor when the server
+// is restarted or killed under load.
+func TestOneRedis(t *testing.T) {
+	t.Parallel()
+	for name, prepare := range map[string]func(*site){
+		"new server":               prepareNewServer,
+		"in use by another lock":   prepareServerInUse,
+		"service already deployed": prepareAfterFirstErrors,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newSite(t)
+			s.conf = "user admin on >ADMIN-PASSWORD ~* &* +@all\n" // only for the test's own commands
+			s.exports = []string{"REDLOCK_USER=", "REDLOCK_PASSWORD_FILE="}
+			s.nodes = s.machines[:1]
+			startEmpty(s.nodes...)
+			prepare(s)
+			s.restartUnderLoad()
+		})
+	}
+}
+
+// prepareOne follows the page's steps, with the given action for the step that acquires a first lock.
+func (s *site) prepareOne(firstLock func(*step)) {
+	s.t.Helper()
+	server := s.nodes[0]
+	s.follow(startWithOne,
+		func(st *step) {
+			if strings.Contains(s.conf, "user default off") {
+				st.run("redis-cli", "REDISCLI_AUTH=ADMIN-PASSWORD redis-cli --user admin")
+			} else {
+				st.run()
+			}
+			for _, line := range []string{"appendonly yes", "appendfsync always", "maxmemory-policy noeviction"} {
+				s.conf += st.says(line) + "\n"
+			}
+			s.await("the append-only file", func() error {
+				return server.shows(`aof_rewrite_in_progress:0\s+aof_rewrite_scheduled:0`, "INFO", "persistence")
+			})
+		},
+		typed, // The site's shell already has the same address.
+		firstLock,
+		func(st *step) { s.wantOutput(st.run(), "problems: 0") },
+		func(st *step) {
+			s.wantOutput(st.commands, fmt.Sprintf("redlock.NewUniversal(client, redlock.Config{MaxWait: %v * time.Second})", oneRedisMaxWait.Seconds()))
+			st.typed = true // oneRedisLocker performs this step
+		},
+	)
+}
+
+func prepareNewServer(s *site) {
+	s.prepareOne(func(st *step) { st.typed = true }) // The page allows skipping this step.
+}
+
+// The server has data, and a lock in redsync's format. Both outlive the steps and a restart.
+func prepareServerInUse(s *site) {
+	s.setMaxTTL(oneRedisMaxWait) // The shortest restart wait that would still fail a request.
+	server := s.nodes[0]
+	server.must("SET", "data", "1")
+	server.must("SET", "orders/theirs", "owner", "NX", "PX", time.Hour.Milliseconds())
+	s.prepareOne(func(st *step) {
+		output := st.run()
+		s.wantOutput(output, "docs/one-redis.md")
+		if strings.Contains(output, "redlock init") {
+			s.t.Errorf("the command recommends redlock init for a server that is in use:\n%s", output)
+		}
+	})
+	crash(server)
+	boot(server)
+	if got := server.must("EXISTS", "data", "orders/theirs"); got != "2" {
+		s.t.Errorf("%s of 2 keys survived the restart", got)
+	}
+}
+
+// The service starts first. Its error and its log both lead to the page, whose steps still work.
+func prepareAfterFirstErrors(s *site) {
+	s.setMaxTTL(oneRedisMaxWait)
+	log, err := os.Create(s.path("service.log"))
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.t.Cleanup(func() { log.Close() })
+	locker := s.oneRedisLocker(slog.New(slog.NewTextHandler(log, nil)))
+	ctx, cancel := context.WithTimeout(s.t.Context(), oneRedisMaxWait/2)
+	defer cancel()
+	_, err = locker.Lock(ctx, "orders/42")
+	s.wantOutput(fmt.Sprint(err), "no quorum ("+s.nodes[0].addr()+": new")
+	s.wantOutput(fmt.Sprint(err), "docs/one-redis.md")
+	s.wantOutput(read(s.t, log.Name()), "docs/one-redis.md")
+	s.prepareOne(typed)
+}
+
+// oneRedisLocker creates a locker as the page's last step does.
+func (s *site) oneRedisLocker(logger *slog.Logger) *redlock.Locker {
+	client := redis.NewClient(&redis.Options{Addr: s.nodes[0].addr()})
+	s.t.Cleanup(func() { client.Close() })
+	locker, err := redlock.NewUniversal(client, redlock.Config{MaxWait: oneRedisMaxWait, MaxTTL: s.config.MaxTTL, Logger: logger})
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.t.Cleanup(func() { locker.Close() })
+	return locker
+}
+
+// restartUnderLoad stops the server with SIGTERM and then with SIGKILL, for a second each time.
+// Meanwhile, two processes compete for four keys, and a third holds a lease throughout.
+func (s *site) restartUnderLoad() {
+	ctx, stop := context.WithCancel(s.t.Context())
+	var callers sync.WaitGroup
+	defer callers.Wait()
+	defer stop()
+
+	quiet := slog.New(slog.DiscardHandler)
+	var holders [4]atomic.Int32
+	var served atomic.Int64
+	for range 2 {
+		locker := s.oneRedisLocker(quiet)
+		for key := range holders {
+			callers.Go(func() {
+				for timing.Sleep(ctx, 10*time.Millisecond) {
+					err := locker.Do(context.WithoutCancel(ctx), fmt.Sprint("orders/", key), func(context.Context, *redlock.Lease) error {
+						defer holders[key].Add(-1)
+						if holders[key].Add(1) > 1 {
+							s.t.Errorf("orders/%d has two holders", key)
+						}
+						time.Sleep(10 * time.Millisecond)
+						return nil
+					})
+					if err != nil {
+						s.t.Errorf("a request failed: %v", err)
+					}
+					served.Add(1)
+				}
+			})
+		}
+	}
+	serveMore := func() {
+		target := served.Load() + 100
+		s.await("more requests", func() error {
+			if served.Load() < target && !s.t.Failed() {
+				return fmt.Errorf("served %d of %d", served.Load(), target)
+			}
+			return nil
+		})
+	}
+
+	serveMore()
+	lease := lock(s.t, s.oneRedisLocker(quiet), "orders/held")
+	for _, stopServer := range []func(...*machine){shutDown, crash} {
+		stopServer(s.nodes...)
+		time.Sleep(time.Second)
+		boot(s.nodes...)
+		serveMore()
+	}
+	s.wantHeld([]*redlock.Lease{lease})
+	s.logf("served %d requests", served.Load())
+}

@@ -1,0 +1,283 @@
+package chaos
+
+import (
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/report"
+	"github.com/quorumlock/quorumlock/internal/lab/tap"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+)
+
+func moment(d time.Duration) time.Time { return time.Unix(1, 0).Add(d) }
+
+// A fault tests nothing if the command locks only before it, after the recovery, or on other nodes.
+func TestOnlyFaultsDuringLockingCount(t *testing.T) {
+	slow := []history.Fault{{Name: "slow", Nodes: []int{1}, Begin: 1000 * ms, Ending: 2000 * ms, Recovered: 2000*ms + grace}}
+	for at, want := range map[time.Duration]int{900 * ms: 0, 1500 * ms: 1, 2100 * ms: 0} {
+		locking := []history.Span{{From: at, Until: at}}
+		if got := faultsWhileLocking(slow, locking, []int{0}); got != want || faultsWhileLocking(slow, locking, []int{1}) != 0 {
+			t.Errorf("a lock at %v: got %d faults, want %d", at, got, want)
+		}
+	}
+}
+
+// For a command, kill-majority begins with one long outage, and then repeats the usual one.
+func TestFirstOutageOutlastsWaits(t *testing.T) {
+	preset, _ := Find("kill-majority")
+	c := commandRun{run: &run{Config: Config{Preset: preset, Args: []string{"true"}}}}
+	if err := c.configure(time.Minute); err != nil {
+		t.Fatal(err)
+	}
+	if got, want := fmt.Sprint(c.Faults), "[kill:majority@500ms+22s kill:majority@32.5s+5s/15s]"; got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+	e := evidence{Tested: &Tested{}, testsWaits: true, outage: 24400 * ms}
+	if got := e.caveat(); !strings.Contains(got, "over 24s went untested") {
+		t.Errorf("got the caveat %q", got)
+	}
+}
+
+// The leader's key is always available, but the faults wait for the other kind's turn.
+func TestKindsTakeTurns(t *testing.T) {
+	leader := tap.Kind{Pattern: "leader", Selected: true, Locks: 1, First: moment(0), Last: moment(10 * time.Second),
+		Open: []tap.Hold{{Key: "leader", Kind: "leader", From: moment(0), Until: moment(time.Hour)}}}
+	orders := tap.Kind{Pattern: "orders/*", Selected: true, Locks: 100, Typical: 10 * ms, First: moment(0), Last: moment(10 * time.Second)}
+	now := orders.Last
+	s := search{fault: testbed.Pause, began: now, patience: kindPatience, kindHits: map[string]int{"leader": 1}}
+	if got, found := s.next(now, []tap.Kind{leader, orders}); found {
+		t.Errorf("between two orders: got %s", got.Key)
+	}
+	if got, _ := s.next(now.Add(5*time.Second), []tap.Kind{leader, orders}); got.Key != "leader" {
+		t.Errorf("after the orders have stopped: got %q", got.Key)
+	}
+	hold := func(key string, age time.Duration, contended bool) tap.Hold {
+		return tap.Hold{Key: key, Kind: "orders/*", From: now.Add(-age), Until: now.Add(time.Second), Contended: contended}
+	}
+	orders.Open = []tap.Hold{hold("orders/1", 9*ms, true), hold("orders/2", 2*ms, false), hold("orders/3", ms, true)}
+	got, _ := s.next(now, []tap.Kind{leader, orders})
+	if age := got.earliest.Sub(got.From); got.Key != "orders/3" || age < 2*ms || got.latest.Sub(got.From) > 8*ms {
+		t.Errorf("got %+v, want the middle of the contended hold that is not about to end", got)
+	}
+}
+
+// Another library's key may outlive its work, so a fault needs a sign that the work continues.
+func TestKeysLeftToExpireAreSpared(t *testing.T) {
+	now := moment(time.Second)
+	for name, c := range map[string]struct {
+		kind    tap.Kind
+		renewed time.Time
+		want    bool
+	}{
+		"never released":    {tap.Kind{NeverReleased: true}, now, false},
+		"overdue":           {tap.Kind{Typical: 20 * ms}, time.Time{}, false},
+		"no longer renewed": {tap.Kind{}, moment(500 * ms), false},
+		"just renewed":      {tap.Kind{}, now, true},
+		"as long as usual":  {tap.Kind{Typical: 2 * time.Second}, time.Time{}, true},
+	} {
+		c.kind.Selected, c.kind.Open = true, []tap.Hold{{Foreign: true, From: moment(0), Until: moment(time.Minute), Renewed: c.renewed}}
+		s := search{fault: testbed.Pause, began: now}
+		if _, found := s.next(now, []tap.Kind{c.kind}); found != c.want {
+			t.Errorf("%s: found a target: %v", name, found)
+		}
+	}
+}
+
+func TestEffects(t *testing.T) {
+	const s = time.Second
+	for name, c := range map[string]struct {
+		fault                                testbed.FaultKind
+		released, takenOver, seen, end, exit time.Duration // the lease expires at 2 s
+		want                                 Effect
+	}{
+		"resumed":                  {testbed.Pause, 0, 2 * s, 0, 3 * s, 9 * s, TakenOver},
+		"resumed and exited":       {testbed.Pause, 3*s + ms, 2 * s, 3*s + ms, 3 * s, 3*s + 2*ms, TakenOver},
+		"never resumed":            {testbed.Pause, 0, 2 * s, 0, 3 * s, 2500 * ms, CutShort},
+		"exit before the expiry":   {testbed.Pause, 0, 0, 0, s + ms, s, CutShort},
+		"takeover after the fault": {testbed.Pause, 0, 4 * s, 4 * s, 3 * s, 9 * s, NoRival},
+		"fault shorter than a TTL": {testbed.Pause, 0, 0, 4 * s, s, 9 * s, NotExpired},
+		"release in flight":        {testbed.Pause, ms, 0, 4 * s, 3 * s, 9 * s, Released},
+		"test ends during the cut": {testbed.Cut, 0, 2 * s, 2400 * ms, 2501 * ms, 2500 * ms, TakenOver},
+		"holder gone during a cut": {testbed.Cut, 0, 2 * s, s, 2501 * ms, 2500 * ms, CutShort},
+		"killed, and taken over":   {testbed.Kill, 0, 2 * s, 0, 0, 9 * s, TakenOver},
+		"killed, without a rival":  {testbed.Kill, 0, 0, 0, 0, 9 * s, NoRival},
+	} {
+		orZero := func(d time.Duration) time.Time {
+			if d == 0 {
+				return time.Time{}
+			}
+			return moment(d)
+		}
+		hit := strike{fault: testbed.Fault{Kind: c.fault}, ended: orZero(c.end)}
+		h := tap.Hold{TTL: 2 * s, Until: moment(2 * s), Released: orZero(c.released), TakenOver: orZero(c.takenOver), LastSeen: orZero(c.seen)}
+		if got := hit.effect(h, moment(time.Hour), moment(c.exit)); got != c.want {
+			t.Errorf("%s: got %s, want %s", name, got, c.want)
+		}
+	}
+}
+
+func TestOutlastsLease(t *testing.T) {
+	const s = time.Second
+	held := func(d time.Duration) tap.Hold { return tap.Hold{TTL: 2 * s, From: moment(0), Renewed: moment(d)} }
+	for name, c := range map[string]struct {
+		own, rival, typical time.Duration
+		want                bool
+	}{
+		"short work":                 {0, 0, 200 * ms, false},
+		"renewed, but within a TTL":  {700 * ms, 1400 * ms, 1900 * ms, false},
+		"long work":                  {0, 0, 3 * s, true},
+		"never released":             {0, 0, 0, true},
+		"canceled at the end":        {0, 3 * s, s, true},
+		"cut late in a lengthy hold": {3 * s, 0, s, true},
+	} {
+		if got := outlastsLease(held(c.own), []tap.Hold{held(c.rival)}, c.typical); got != c.want {
+			t.Errorf("%s: got %v", name, got)
+		}
+	}
+}
+
+// Work that is too short for a cut neither earns a pass nor prevents one, and is reported as untested.
+func TestShortWorkIsUntested(t *testing.T) {
+	orders := KeyKind{Pattern: "orders/*", Selected: true, required: true}
+	e := evidence{Tested: &Tested{FirstLock: 1, holderFaults: true, Keys: []KeyKind{orders}, Hits: []Hit{{Kind: "orders/*", Effect: ShortWork}}}}
+	if got, why := e.conclude(); got != history.Unknown || !strings.Contains(why, "separate processes") {
+		t.Errorf("alone: got %s: %s", got, why)
+	}
+	e.Faults, e.Keys = 1, append(e.Keys, KeyKind{Pattern: "leader", Selected: true, Takeovers: 1})
+	if got, why := e.conclude(); got != history.Pass || !strings.Contains(why, `"orders/*" went untested`) {
+		t.Errorf("with a leader: got %s: %s", got, why)
+	}
+	if row := e.keyTable().Rows[0]; row[len(row)-1] != "too short" {
+		t.Errorf("got the row %q", row)
+	}
+}
+
+func TestConclusions(t *testing.T) {
+	tested := KeyKind{Pattern: "leader", Selected: true, Takeovers: 1}
+	kill := []Hit{{Fault: testbed.Kill, Process: 7, At: time.Second}}
+	for name, c := range map[string]struct {
+		result   Tested
+		evidence evidence
+		want     history.Outcome
+	}{
+		"exit status 1 on SIGTERM before any lock": {Tested{Terminated: true, ExitCode: 1}, evidence{}, history.Unknown},
+		"a failure of chaos":                       {Tested{FirstLock: 1, ExitCode: 1}, evidence{troubles: []string{"no restart"}}, history.Unknown},
+		"a wrapper reports a kill":                 {Tested{FirstLock: 1, ExitCode: 2, Hits: kill}, evidence{exited: 1100 * ms}, history.Unknown},
+		"a shell reports a kill later":             {Tested{FirstLock: 1, ExitCode: 137, Hits: kill}, evidence{exited: time.Minute}, history.Unknown},
+		"a check fails after a kill":               {Tested{FirstLock: 1, ExitCode: 1, Hits: kill}, evidence{exited: time.Minute}, history.Fail},
+		"an outage shorter than a wait":            {Tested{FirstLock: 1, Faults: 1}, evidence{testsWaits: true, outage: 9 * time.Second}, history.Unknown},
+		"an outage longer than a wait":             {Tested{FirstLock: 1, Faults: 1}, evidence{testsWaits: true, outage: 14 * time.Second}, history.Pass},
+		"only node faults count":                   {Tested{FirstLock: 1, Faults: 3, holderFaults: true, Keys: []KeyKind{{Selected: true}}}, evidence{}, history.Unknown},
+		"a key locked at startup":                  {Tested{FirstLock: 1, Faults: 1, holderFaults: true, Keys: []KeyKind{tested, {Selected: true}}}, evidence{}, history.Pass},
+		"a key locked repeatedly":                  {Tested{FirstLock: 1, Faults: 1, holderFaults: true, Keys: []KeyKind{tested, {Selected: true, required: true}}}, evidence{}, history.Unknown},
+	} {
+		c.evidence.Tested = &c.result
+		if got, why := c.evidence.conclude(); got != c.want {
+			t.Errorf("%s: got %s, want %s: %s", name, got, c.want, why)
+		}
+	}
+}
+
+// The page begins with the command's own last lines, treats keys as text, and folds only the library's log.
+func TestCommandPage(t *testing.T) {
+	const key = "<b>\x1b[2J"
+	own := []Line{{Text: "2026/01/02 03:04:05 redlock: do \"k\": lease lost\n"}, {Text: "lost 3 updates\n"}}
+	r := &Report{Started: moment(0), Stopped: time.Second, History: &history.History{}, Tested: &Tested{
+		holderFaults: true, lastLines: own, Keys: []KeyKind{{Pattern: key, Selected: true}}, Hits: []Hit{{Key: key, Kind: key}},
+		Output: append([]Line{
+			{Text: "2026/01/02 03:04:05 WARN redlock: lease lost key=k\n"}, {Text: `level=INFO msg="redlock: node is back"`}, {Text: `{"msg":"redlock: node is down"}`},
+		}, own...),
+	}}
+	var page strings.Builder
+	timeline := r.commandTimeline([]tap.Hold{{Key: key, Kind: key, Number: 2, From: moment(0), Until: moment(time.Second)}})
+	if err := r.page([]report.Block{timeline}).Write(&page); err != nil {
+		t.Fatal(err)
+	}
+	rest := page.String()
+	for _, want := range []string{"lost 3 updates", "takeovers", "not tested", "client 2", "3 lines logged by the lock library", "</details>", "lease lost"} {
+		var found bool
+		if _, rest, found = strings.Cut(rest, want); !found {
+			t.Fatalf("want %q after what precedes it in:\n%s", want, page.String())
+		}
+	}
+	if strings.Contains(page.String(), "<b>") || strings.Contains(page.String()+r.KeysText(), "\x1b") {
+		t.Error("a key was not escaped")
+	}
+}
+
+// A pass says so if the work was too short or too long for a pause to do harm, or if no fault could
+// reveal a missing fencing check.
+func TestCaveats(t *testing.T) {
+	for _, c := range []struct {
+		fault     testbed.FaultKind
+		typical   time.Duration
+		outlasted bool
+		want      string
+	}{
+		{testbed.Cut, 3 * time.Second, false, "Fencing went untested"},
+		{testbed.Pause, ms, true, "may have missed it"}, {testbed.Pause, 5 * ms, true, ""},
+		{testbed.Pause, time.Minute, false, "No pause outlasted the work"},
+	} {
+		hit := Hit{Fault: c.fault, Effect: TakenOver, ttl: 2 * time.Second, outlasted: c.outlasted}
+		e := evidence{Tested: &Tested{Keys: []KeyKind{{Typical: c.typical, Takeovers: 1}}, Hits: []Hit{hit}}}
+		if got := e.caveat(); !strings.Contains(got, c.want) || (got == "") != (c.want == "") {
+			t.Errorf("%s after %v: got %q, want %q", c.fault, c.typical, got, c.want)
+		}
+	}
+}
+
+// A holder's blocked threads tell it apart from one that is running.
+func TestIsRunnable(t *testing.T) {
+	if !hasProcFS {
+		t.Skip("requires /proc")
+	}
+	for script, want := range map[string]bool{"exec sleep 60": false, "while :; do :; done": true} {
+		cmd := exec.Command("sh", "-c", script)
+		if err := cmd.Start(); err != nil {
+			t.Fatal(err)
+		}
+		for deadline := time.Now().Add(20 * time.Second); isRunnable(cmd.Process.Pid) != want; time.Sleep(ms) {
+			if time.Now().After(deadline) {
+				t.Errorf("%s: got %v", script, !want)
+				break
+			}
+		}
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait()
+	}
+}
+
+// Both ways of identifying a socket agree, and lead to the process that opened it.
+func TestConnectedBy(t *testing.T) {
+	if !hasProcFS {
+		t.Skip("requires /proc")
+	}
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer listener.Close()
+	conn, err := net.Dial("tcp", listener.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	c := tap.Connection{Client: conn.LocalAddr().(*net.TCPAddr).AddrPort(), Proxy: conn.RemoteAddr().(*net.TCPAddr).AddrPort()}
+	if got := connectedBy(c, []int{os.Getppid(), os.Getpid()}); got != os.Getpid() {
+		t.Errorf("got process %d", got)
+	}
+	inode := socketInode(c)
+	if inode == 0 {
+		t.Skip("the kernel does not support sock_diag")
+	}
+	// The table is not read atomically, so it can miss a socket while others come and go.
+	if name := socketName(c); name != "" && name != fmt.Sprintf("socket:[%d]", inode) {
+		t.Errorf("got inode %d for %s", inode, name)
+	}
+}

@@ -1,0 +1,244 @@
+package chaos
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/report"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+)
+
+// This file decides the verdict of a run with a command. A pass is evidence, so it requires faults that
+// did what they are for. A failure blames the command, so it requires that chaos did not cause it.
+
+// evidence is everything that the verdict depends on.
+type evidence struct {
+	*Tested
+	injected    int      // faults of all kinds
+	troubles    []string // faults that could not be injected or undone
+	interrupted bool
+	// unhandled is set if SIGTERM killed a service below a wrapper. hasChildren is set if the command had
+	// other processes when it was terminated.
+	unhandled, hasChildren bool
+	connected              bool   // the command opened a connection to a node
+	advice                 string // shown if the command took no lock
+	unreachable            bool   // there were holders, but none was one of the command's processes
+	patterns               []string
+	exited                 time.Duration
+	testsWaits             bool          // see Preset
+	outage                 time.Duration // the longest one before the command exited
+	layout                 testbed.Layout
+}
+
+// conclude returns the outcome, and explains it.
+func (e *evidence) conclude() (history.Outcome, string) {
+	ending := fmt.Sprint("exit status ", e.ExitCode)
+	if e.status.Signaled() {
+		ending = fmt.Sprint("signal: ", e.status.Signal())
+	}
+	if e.Terminated {
+		ending += " on SIGTERM"
+	}
+	failed := e.ExitCode != 0
+	switch {
+	case e.interrupted:
+		return history.Unknown, "The run was interrupted."
+	case slices.ContainsFunc(e.Hits, func(h Hit) bool { return h.Fault == testbed.Kill && h.Process == e.pid }):
+		return history.Unknown, "kill:holder killed the command itself, so it reported no result. Start your service from a script that outlives it and checks the result."
+	case e.FirstLock == 0 && failed && !e.Terminated:
+		text := fmt.Sprintf("The command failed (%s) before it took a lock, so no fault was injected.", ending)
+		if !e.connected {
+			text += " It never connected to the nodes."
+		}
+		return history.Fail, text + " " + e.advice
+	case e.FirstLock == 0:
+		return history.Unknown, "Nothing was tested: the command never took a lock. " + e.advice
+	case len(e.troubles) > 0 && failed:
+		return history.Unknown, fmt.Sprintf("Chaos could not inject or undo a fault, which may be why the command failed (%s). Fix that problem and run it again.", ending)
+	case len(e.troubles) > 0:
+		return history.Unknown, "The command succeeded, but a fault could not be injected or undone."
+	case e.Terminated && (e.unhandled || killedByTERM(e.status)):
+		text := "The command was still running after --duration and reported no result. Make it finish sooner, or exit with status 0 on SIGTERM."
+		if e.hasChildren && !e.unhandled {
+			text += " If it is a wrapper around your service, make it start the service with exec."
+		}
+		return history.Unknown, text
+	case failed && e.reportsKill():
+		return history.Unknown, fmt.Sprintf("kill:holder killed a process that the command was waiting for, and the command reported that (%s). "+
+			"Make your script ignore the exit status of killed instances, and check the result instead.", ending)
+	case failed:
+		return history.Fail, fmt.Sprintf("The command failed (%s) after %s.", ending, report.Count(e.injected, "fault"))
+	}
+	if gap := e.holderGap(); gap != "" {
+		return history.Unknown, gap
+	}
+	if e.Faults == 0 {
+		return history.Unknown, "Nothing was tested: no fault occurred while the command was locking on the affected nodes. " +
+			"Make it lock for longer. If it uses only one Redis, pass --nodes 1."
+	}
+	if e.testsWaits && e.outage < shortestOutage {
+		advice := "Make the command lock for 25s, and any --duration as long."
+		if e.layout == testbed.Sentinel {
+			advice = "A failover ends the outage early, so pass --nodes 1, and make the command lock for 25s."
+		}
+		return history.Unknown, fmt.Sprintf("The command succeeded, but the outage was too short to test a call that waits for over %v and then returns ErrNoQuorum. %s",
+			e.outage.Truncate(time.Second), advice)
+	}
+	return history.Pass, fmt.Sprintf("The command succeeded, with %s while it was locking.%s", report.Count(e.Faults, "fault"), e.caveat())
+}
+
+// reportsKill reports whether the command's failure is just the death of a process that kill:holder
+// hit. Shells pass that on as status 137. Other wrappers have their own status, but exit right away.
+func (e *evidence) reportsKill() bool {
+	return slices.ContainsFunc(e.Hits, func(h Hit) bool {
+		return h.Fault == testbed.Kill && (e.ExitCode == 128+int(syscall.SIGKILL) || e.exited-h.At < time.Second)
+	})
+}
+
+// holderGap explains why the holder faults did not test the command. It returns "" if they did, or if
+// the run has none.
+func (e *evidence) holderGap() string {
+	if !e.holderFaults {
+		return ""
+	}
+	selected := slices.DeleteFunc(slices.Clone(e.Keys), func(k KeyKind) bool { return !k.Selected })
+	if len(selected) == 0 {
+		return fmt.Sprintf("Nothing was tested: no key matches --key %s. The command locked %s.", quoteAll(e.patterns), kindNames(e.Keys))
+	}
+	if len(e.neverReleased()) == len(selected) {
+		return fmt.Sprintf("Nothing was tested: the command never released %s, so chaos cannot tell when a holder is working. "+
+			"Release the lock when the work is done.", kindNames(selected))
+	}
+	untested := slices.DeleteFunc(slices.Clone(selected), func(k KeyKind) bool { return k.Takeovers > 0 })
+	if len(untested) == len(selected) {
+		return "Nothing was tested: " + e.whyUntested(e.Hits)
+	}
+	if untested = slices.DeleteFunc(untested, func(k KeyKind) bool { return !k.required || e.isTooShort(k) }); len(untested) == 0 {
+		return ""
+	}
+	hits := slices.DeleteFunc(slices.Clone(e.Hits), func(h Hit) bool { return h.Kind != untested[0].Pattern })
+	return fmt.Sprintf("The command succeeded, but %s went untested: %s To test only some keys, pass --key PATTERN.", kindNames(untested), e.whyUntested(hits))
+}
+
+// neverReleased returns the selected kinds that holder faults skip.
+func (e *evidence) neverReleased() []KeyKind {
+	return slices.DeleteFunc(slices.Clone(e.Keys), func(k KeyKind) bool { return !k.Selected || !k.NeverReleased })
+}
+
+// whyUntested says why none of these faults counted, and what to change.
+func (e *evidence) whyUntested(hits []Hit) string {
+	for _, effect := range []Effect{ShortWork, NoRival, NotExpired, CutShort, Released} { // the most informative first
+		if i := slices.IndexFunc(hits, func(h Hit) bool { return h.Effect == effect }); i >= 0 {
+			return hits[i].explain()
+		}
+	}
+	if e.unreachable {
+		return "none of the command's own processes held a lock, and chaos signals no others. For a service in a container, use isolated-holder."
+	}
+	return "no fault caught a holder in time. Make the command lock for longer: allow about 10s for each kind of key."
+}
+
+// explain says why a fault did not count, and what to change.
+func (h Hit) explain() string {
+	key := quote(h.Key)
+	switch h.Effect {
+	case ShortWork:
+		return fmt.Sprintf("work on %s ends before its lease can expire, so a cut cannot make it overlap. Make it take longer than %s for this test, "+
+			"or run the instances as separate processes under paused-holder.", quote(h.Kind), report.Short(h.ttl.Round(100*time.Millisecond)))
+	case NoRival:
+		text := fmt.Sprintf("no other client acquired %s after its holder's lease had expired. Run at least two instances that compete for the same keys.", key)
+		if h.Fault != testbed.Cut {
+			text += " If they share a process, as in a Go test, the fault hits them all: use isolated-holder."
+		}
+		return text
+	case NotExpired:
+		if h.ttl > time.Minute {
+			return fmt.Sprintf("the lock on %s did not expire during the fault. Give it a TTL of a few seconds for this test.", key)
+		}
+		return fmt.Sprintf("the fault ended before another client could acquire %s. Make its +LENGTH longer than the lock's TTL of %s.", key, report.Short(h.ttl.Round(100*time.Millisecond)))
+	case CutShort:
+		return fmt.Sprintf("the run ended during the fault that hit the holder of %s. Make the command run for longer, and wait for all its instances.", key)
+	}
+	return fmt.Sprintf("the holder of %s had already released it when the fault began. Make the command hold it for longer.", key)
+}
+
+// caveat says where a pass means less than it seems.
+func (e *evidence) caveat() (text string) {
+	const shortestWork = 2 * time.Millisecond // that is not mostly the lock's own overhead
+	var brief, tooShort []KeyKind
+	for _, k := range e.Keys {
+		switch {
+		case e.isTooShort(k):
+			tooShort = append(tooShort, k)
+		case k.Takeovers > 0 && k.Typical > 0 && k.Typical < shortestWork:
+			brief = append(brief, k)
+		}
+	}
+	if len(tooShort) > 0 {
+		text += fmt.Sprintf(" Work on %s went untested, because it ends before its lease can expire. "+
+			"Make it outlast the lease, or run the instances as separate processes under paused-holder.", kindNames(tooShort))
+	}
+	if len(brief) > 0 {
+		text += fmt.Sprintf(" Work on %s takes less than %v, so the faults may have missed it; slow it down for a stricter test.", kindNames(brief), shortestWork)
+	}
+	text += e.fencingCaveat()
+	if e.testsWaits {
+		text += fmt.Sprintf(" Calls that wait for a lock for over %v went untested, because they outlast the outage.", e.outage.Truncate(time.Second))
+	}
+	if skipped := e.neverReleased(); e.holderFaults && len(skipped) > 0 {
+		text += fmt.Sprintf(" The command never released %s; if such keys are locks, they went untested.", kindNames(skipped))
+	}
+	return text
+}
+
+// fencingCaveat says where holder faults did not test fencing. That takes a stale write, and work that
+// honors its context attempts one only after a pause that has outlasted the work.
+func (e *evidence) fencingCaveat() string {
+	pauses := slices.DeleteFunc(slices.Clone(e.Hits), func(h Hit) bool { return h.Fault != testbed.Pause || h.Effect != TakenOver })
+	if len(e.Hits) > 0 && len(pauses) == 0 {
+		return " Fencing went untested: that requires paused-holder, and instances in separate processes."
+	}
+	untested := slices.DeleteFunc(slices.Clone(e.Keys), func(k KeyKind) bool {
+		return k.Takeovers == 0 || slices.ContainsFunc(pauses, func(h Hit) bool { return h.Kind == k.Pattern && h.outlasted })
+	})
+	if len(untested) == 0 {
+		return ""
+	}
+	return fmt.Sprintf(" No pause outlasted the work on %s, so fencing went untested if that work honors its context.", kindNames(untested))
+}
+
+func kindNames(kinds []KeyKind) string {
+	var patterns []string
+	for _, k := range kinds {
+		patterns = append(patterns, k.Pattern)
+	}
+	return quoteAll(patterns)
+}
+
+// quoteAll lists the first few of some keys.
+func quoteAll(keys []string) string {
+	const shown = 3
+	var quoted []string
+	for _, key := range keys[:min(shown, len(keys))] {
+		quoted = append(quoted, quote(key))
+	}
+	if len(keys) > shown {
+		quoted = append(quoted, fmt.Sprintf("and %d more", len(keys)-shown))
+	}
+	return strings.Join(quoted, ", ")
+}
+
+// quote makes a key safe and short enough to display.
+func quote(key string) string { return strconv.Quote(shorten(key, 60)) }
+
+func shorten(text string, limit int) string {
+	if runes := []rune(text); len(runes) > limit {
+		return string(runes[:limit-1]) + "…"
+	}
+	return text
+}

@@ -1,0 +1,188 @@
+package chaos
+
+import (
+	"context"
+	"errors"
+	"os"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/lab/tap"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/timing"
+)
+
+// This file applies a fault to one of the command's holders, and decides whether it tested anything.
+
+// strike is a fault that has hit a holder. It implements [testbed.Victim] and [testbed.Timekeeper].
+type strike struct {
+	run     *commandRun
+	fault   testbed.Fault
+	hold    tap.Hold
+	process *os.Process // nil for a cut, which needs none
+	began   time.Time
+
+	// These fields are guarded by run.mu.
+	ended     time.Time // zero while the fault is in effect, and after a kill
+	outlasted bool      // a rival had finished its work when the process was resumed
+	died      bool      // the process was gone when it was to be resumed
+}
+
+func (s *strike) name() string {
+	if s.process == nil {
+		return clientName(s.hold.Number)
+	}
+	return processName(s.process.Pid)
+}
+
+func (s *strike) Send(any) error { return errors.ErrUnsupported }
+func (s *strike) Kill() error    { return ignoreDone(s.process.Signal(syscall.SIGKILL)) }
+func (s *strike) Suspend() error { return ignoreDone(s.process.Signal(syscall.SIGSTOP)) }
+
+func (s *strike) Resume() error {
+	rivalDone := s.rivalDone()
+	s.run.mu.Lock()
+	defer s.run.mu.Unlock()
+	s.ended, s.outlasted = time.Now(), rivalDone
+	err := s.process.Signal(syscall.SIGCONT)
+	s.died = err != nil
+	return ignoreDone(err)
+}
+
+func (s *strike) SetCut(cut bool) error {
+	if cut {
+		s.run.tap.Cut(s.hold.Client)
+		return nil
+	}
+	s.run.tap.Reconnect(s.hold.Client)
+	s.run.mu.Lock()
+	defer s.run.mu.Unlock()
+	s.ended = time.Now()
+	return nil
+}
+
+func ignoreDone(err error) error {
+	if errors.Is(err, os.ErrProcessDone) {
+		return nil
+	}
+	return err
+}
+
+const (
+	// rivalPatience is how long a pause waits for a rival to finish its work.
+	rivalPatience = 6 * time.Second
+	// idleTime is how long a key must be unused before a pause stops waiting for another rival.
+	idleTime = time.Second
+)
+
+// AwaitEnd waits for the fault's length, and then for a rival to take over the key and begin its work.
+// The presets leave enough time for a client that is waiting, but not for one that polls, or for another
+// library's longer TTL. A fault that turns out to have missed its hold ends early.
+//
+// A pause then also waits for the rival to finish, up to a limit. Otherwise, work that honors its context
+// would still be in progress when it is resumed, and would stop without attempting a stale write.
+func (s *strike) AwaitEnd(ctx context.Context) {
+	limit := s.fault.Length
+	if s.hold.TTL <= max(tap.LongestTTL, s.run.MaxTTL) {
+		limit += s.hold.TTL
+	}
+	for timing.Sleep(ctx, workStart) {
+		h := s.run.tap.Follow(s.hold)
+		rivalIsWorking := !h.TakenOver.IsZero() && time.Since(h.TakenOver) > 5*workStart
+		elapsed := time.Since(s.began)
+		over := elapsed >= limit || rivalIsWorking && elapsed >= s.fault.Length
+		pausesForRival := s.fault.Kind == testbed.Pause && !h.TakenOver.IsZero()
+		switch {
+		case !h.Released.IsZero():
+			return
+		case !over:
+		case pausesForRival && s.rivalDone():
+			s.awaitGap(ctx)
+			return
+		case !pausesForRival || time.Since(h.TakenOver) >= rivalPatience:
+			return
+		}
+	}
+}
+
+// rivalDone reports whether another client has acquired and released the key since the fault began.
+func (s *strike) rivalDone() bool {
+	return slices.ContainsFunc(s.run.tap.Successors(s.hold), func(h tap.Hold) bool { return !h.Released.IsZero() })
+}
+
+// awaitGap waits until one more rival has finished its work, and keeps the next one from starting for a
+// moment. It gives up if the key is no longer in use.
+//
+// This is when a stale write does lasting harm. In the middle of a hold, the rival would overwrite it with
+// the right value. After only one hold, it may store the same value as the rival did, such as a count.
+func (s *strike) awaitGap(ctx context.Context) {
+	isRecent := func(h tap.Hold) bool { return time.Since(h.Until) < idleTime }
+	for deadline := time.Now().Add(rivalPatience); ctx.Err() == nil && time.Now().Before(deadline); {
+		waiting, cancel := context.WithTimeout(ctx, idleTime)
+		stalled := s.run.tap.StallRelease(waiting, s.hold.Key)
+		cancel()
+		if stalled || !slices.ContainsFunc(s.run.tap.Successors(s.hold), isRecent) {
+			return
+		}
+	}
+}
+
+// An Effect is what a holder fault achieved. Only a fault whose effect is [TakenOver] tests the command.
+type Effect string
+
+const (
+	// TakenOver means that another client acquired the key during the fault, and that the old holder
+	// then ran again, unless the fault had killed it.
+	TakenOver  Effect = "taken-over"
+	Released   Effect = "released"    // the holder had already finished its work
+	NotExpired Effect = "not-expired" // the fault ended before the lease expired
+	CutShort   Effect = "cut-short"   // the command or the run ended before the holder could react
+	NoRival    Effect = "no-rival"    // the lease expired, but no other client acquired the key
+	ShortWork  Effect = "short-work"  // a cut led to a takeover, but such work ends before its lease can expire
+)
+
+// reactionTime is how long a command must outlive a fault for its victim to count as having run again.
+const reactionTime = 200 * time.Millisecond
+
+// effect judges a strike. h is the final state of its hold. Faults ended at stopped at the latest, and
+// the command exited at exited.
+func (s *strike) effect(h tap.Hold, stopped, exited time.Time) Effect {
+	ended := s.ended
+	if s.fault.Kind == testbed.Kill {
+		ended = exited
+	}
+	if h.TakenOver.IsZero() || h.TakenOver.After(ended) {
+		const rivalDelay = 500 * time.Millisecond // how long a waiting client may need to notice an expiry
+		ranItsCourse := ended.Before(stopped) && ended.Before(exited)
+		hadTime := ended.Sub(h.Until) > rivalDelay
+		switch {
+		case !h.Released.IsZero() && h.Released.Before(ended):
+			return Released
+		case hadTime:
+			return NoRival
+		case !ranItsCourse && h.TTL <= tap.LongestTTL:
+			return CutShort
+		}
+		return NotExpired
+	}
+	runsSince := ended
+	if s.fault.Kind == testbed.Cut { // it was never stopped
+		runsSince = h.TakenOver
+	}
+	ranAgain := h.LastSeen.After(runsSince) || !s.died && exited.Sub(ended) > reactionTime
+	if s.fault.Kind == testbed.Kill || ranAgain {
+		return TakenOver
+	}
+	return CutShort
+}
+
+// outlastsLease reports whether the work under a hold is long enough to overlap a rival's after a cut.
+//
+// A cut hides when the work ended, so this judges by similar holds: their typical length, which is 0 if
+// none was released, and the hold that took over. The typical length alone can be too low, because
+// holds that are cut have no length, and those at the end of a run are often canceled.
+func outlastsLease(h tap.Hold, successors []tap.Hold, typical time.Duration) bool {
+	isLong := func(other tap.Hold) bool { return other.Renewed.Sub(other.From) > h.TTL }
+	return typical == 0 || typical > h.TTL || isLong(h) || len(successors) > 0 && isLong(successors[0])
+}

@@ -1,0 +1,76 @@
+package main
+
+import (
+	"maps"
+	"math"
+	"slices"
+	"strings"
+)
+
+// sample is what the caller saw in one run of a cell, by measure. Less is better.
+//
+// A measure whose name begins with "seconds" is a duration, which is missing if the run never got
+// that far. Any other measure is 1 if something went wrong, and is missing otherwise.
+type sample map[string]float64
+
+func isDuration(measure string) bool { return strings.HasPrefix(measure, "seconds") }
+
+// difference is a measure that got worse in a cell. Old and New are means over all samples.
+type difference struct {
+	Cell    string  `json:"cell"`
+	Measure string  `json:"measure"`
+	Old     float64 `json:"old"`
+	New     float64 `json:"new"`
+
+	isCertain bool // the difference is too large to be chance
+}
+
+// enoughSamples is how many samples it takes to estimate how much a measure varies.
+const enoughSamples = 10
+
+// judge returns the measures that are worse in now than in old by more than their tolerance.
+func judge(cell string, old, now []sample) (worse []difference) {
+	measures := make(sample)
+	for _, s := range now {
+		maps.Copy(measures, s)
+	}
+	for _, measure := range slices.Sorted(maps.Keys(measures)) {
+		before, after := summarize(old, measure), summarize(now, measure)
+		if before.count == 0 { // The result of the call has changed, which another measure shows.
+			continue
+		}
+		if growth := after.mean - before.mean; growth > tolerance(measure, before.mean) {
+			isCertain := min(before.count, after.count) >= enoughSamples && growth > 4*math.Hypot(before.standardError, after.standardError)
+			worse = append(worse, difference{cell, measure, before.mean, after.mean, isCertain})
+		}
+	}
+	return worse
+}
+
+// tolerance returns by how much the mean of a measure may grow. Something may go wrong in 15% more of
+// the runs. A duration may grow by 100 ms plus a quarter, but by no more than 2 s.
+func tolerance(measure string, old float64) float64 {
+	if !isDuration(measure) {
+		return 0.15
+	}
+	return min(0.1+old/4, 2)
+}
+
+type summary struct {
+	count               int
+	mean, standardError float64
+}
+
+func summarize(samples []sample, measure string) (s summary) {
+	var sum, squares float64
+	for _, one := range samples {
+		if value, ok := one[measure]; ok || !isDuration(measure) {
+			s.count, sum, squares = s.count+1, sum+value, squares+value*value
+		}
+	}
+	if n := float64(s.count); n > 0 {
+		s.mean = sum / n
+		s.standardError = math.Sqrt(max(0, squares/n-s.mean*s.mean) / n)
+	}
+	return s
+}

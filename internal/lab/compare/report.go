@@ -1,0 +1,89 @@
+package main
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+
+	text "github.com/quorumlock/quorumlock/internal/lab/report"
+)
+
+// report is the result of a comparison.
+type report struct {
+	Base        string                  `json:"base"`
+	Cells       int                     `json:"cells"`
+	Unexplained []difference            `json:"unexplained"`
+	Intended    map[string][]difference `json:"intended"` // by the reason of the trade-off
+}
+
+func newReport(base string, cells int) report {
+	return report{Base: base, Cells: cells, Unexplained: []difference{}, Intended: make(map[string][]difference)}
+}
+
+// settle adds the differences of one cell to the report, unless the cell needs more samples first. It
+// needs them if a difference is neither intended nor certain. If isLast is set, such a difference is
+// put down to chance.
+func (r *report) settle(worse []difference, tradeoffs []tradeoff, isLast bool) (settled bool) {
+	isOpen := func(d difference) bool { return reasonFor(d, tradeoffs) == "" && !d.isCertain }
+	if !isLast && slices.ContainsFunc(worse, isOpen) {
+		return false
+	}
+	for _, d := range worse {
+		if reason := reasonFor(d, tradeoffs); reason != "" {
+			r.Intended[reason] = append(r.Intended[reason], d)
+		} else if d.isCertain {
+			r.Unexplained = append(r.Unexplained, d)
+		}
+	}
+	return true
+}
+
+func (r *report) print(w io.Writer, asJSON bool) {
+	slices.SortStableFunc(r.Unexplained, func(a, b difference) int { return strings.Compare(a.Cell, b.Cell) })
+	if asJSON {
+		_ = json.NewEncoder(w).Encode(r)
+		return
+	}
+	var intended []difference
+	for _, reason := range slices.Sorted(maps.Keys(r.Intended)) {
+		fmt.Fprintf(w, "Intended, seen in %s:\n%s\n", text.Count(countCells(r.Intended[reason]), "cell"), wrap(reason))
+		intended = append(intended, r.Intended[reason]...)
+	}
+	for i, d := range r.Unexplained {
+		if i == 0 || d.Cell != r.Unexplained[i-1].Cell {
+			fmt.Fprintln(w, d.Cell)
+		}
+		if isDuration(d.Measure) {
+			fmt.Fprintf(w, "    %s: %.2f, was %.2f\n", d.Measure, d.New, d.Old)
+		} else {
+			fmt.Fprintf(w, "    %s: in %.0f%% of the runs, was %.0f%%\n", d.Measure, 100*d.New, 100*d.Old)
+		}
+	}
+	fmt.Fprintf(w, "Of %s, worse than in %.12s: %d intended, %d unexplained.\n", text.Count(r.Cells, "cell"), r.Base, countCells(intended), countCells(r.Unexplained))
+	if len(r.Unexplained) > 0 {
+		fmt.Fprintln(w, "Fix them, or explain them in internal/lab/compare/tradeoffs.txt.")
+	}
+}
+
+func countCells(differences []difference) int {
+	cells := make(map[string]bool)
+	for _, d := range differences {
+		cells[d.Cell] = true
+	}
+	return len(cells)
+}
+
+// wrap indents s, and breaks it into lines of at most 80 columns.
+func wrap(s string) (wrapped string) {
+	line := "   "
+	for word := range strings.FieldsSeq(s) {
+		if len(line)+1+len(word) > 80 {
+			wrapped, line = wrapped+line+"\n", "   "
+		}
+		line += " " + word
+	}
+	return wrapped + line
+}

@@ -1,0 +1,162 @@
+package tap
+
+import (
+	"maps"
+	"slices"
+	"time"
+)
+
+// This file keeps statistics about each kind of key.
+
+// A Kind is a set of keys that differ only in their IDs, and so are probably locked by the same code.
+type Kind struct {
+	Pattern  string // such as orders/*
+	Selected bool   // its keys match [Config.Keys]
+	Locks    int
+	// NeverReleased is set if the keys are another library's, and none was released or renewed. They may
+	// not be locks at all. If they are, nothing shows when their holders are working.
+	NeverReleased bool
+	// Repeated is false if each client locked a key just once and all at about the same time, as
+	// services do at startup.
+	Repeated    bool
+	Typical     time.Duration // the median length of recent holds; 0 if none has been released
+	Longest     time.Duration
+	First, Last time.Time // when the first hold began, and when one was last known to be active
+	Open        []Hold    // a sample of the holds that are active
+}
+
+const (
+	keptLengths = 31
+	keptClients = 64
+	openSample  = 32
+)
+
+// kind is a Kind as the ledger maintains it.
+type kind struct {
+	Kind
+	isLock     bool      // see LongestTTL
+	managed    bool      // the opposite of NeverReleased
+	latest     time.Time // when the latest hold began
+	lengths    []time.Duration
+	clients    map[*Client]bool
+	open       map[*claim]bool
+	mergedInto *kind
+}
+
+func newKind(pattern string) *kind {
+	return &kind{Kind: Kind{Pattern: pattern}, clients: map[*Client]bool{}, open: map[*claim]bool{}}
+}
+
+// current returns the kind that k is now part of.
+func (k *kind) current() *kind {
+	for k.mergedInto != nil {
+		k = k.mergedInto
+	}
+	return k
+}
+
+// begin counts a new hold.
+func (k *kind) begin(c *claim) {
+	if k.Locks++; k.Locks == 1 {
+		k.First = c.From
+	}
+	if len(k.clients) < keptClients {
+		k.clients[c.Client] = true
+	}
+	k.latest, k.open[c] = c.From, true
+}
+
+// addLengths records how long released holds have lasted.
+func (k *kind) addLengths(lengths ...time.Duration) {
+	k.lengths = append(k.lengths, lengths...)
+	k.lengths = k.lengths[max(0, len(k.lengths)-keptLengths):]
+	if len(k.lengths) > 0 {
+		k.Typical = slices.Sorted(slices.Values(k.lengths))[len(k.lengths)/2]
+	}
+}
+
+// absorb makes another kind part of k.
+func (k *kind) absorb(other *kind) {
+	if k.Locks == 0 || other.Locks > 0 && other.First.Before(k.First) {
+		k.First = other.First
+	}
+	k.Locks += other.Locks
+	k.isLock, k.managed = k.isLock || other.isLock, k.managed || other.managed
+	k.Longest, k.Last, k.latest = max(k.Longest, other.Longest), later(k.Last, other.Last), later(k.latest, other.latest)
+	k.addLengths(other.lengths...)
+	maps.Copy(k.clients, other.clients)
+	maps.Copy(k.open, other.open)
+	other.mergedInto = k
+}
+
+func (k *kind) snapshot(now time.Time) Kind {
+	s := k.Kind
+	s.NeverReleased = !k.managed
+	s.Repeated = k.Locks > len(k.clients) || k.latest.Sub(k.First) > time.Second
+	for c := range k.open {
+		if len(s.Open) == openSample {
+			break
+		}
+		if now.Before(c.Until) {
+			s.Open = append(s.Open, c.snapshot())
+		}
+	}
+	return s
+}
+
+// catalog assigns keys to kinds. The zero value is ready to use.
+type catalog struct {
+	kinds     map[string]*kind // by pattern
+	wildcards []wildcard
+}
+
+// find returns the kind of a key, or nil if no such key has been locked.
+func (c *catalog) find(key string) *kind { return c.kinds[c.patternOf(key)] }
+
+func (c *catalog) patternOf(key string) string {
+	shape := shapeOf(key)
+	for _, w := range slices.Backward(c.wildcards) {
+		if w.covers(shape) {
+			return w.String()
+		}
+	}
+	return shape
+}
+
+// add returns the kind of a key, and creates it if necessary. If there are then too many similar
+// kinds, it merges them. This also limits the total number of kinds.
+func (c *catalog) add(key string) *kind {
+	pattern := c.patternOf(key)
+	if k := c.kinds[pattern]; k != nil {
+		return k
+	}
+	if c.kinds == nil {
+		c.kinds = map[string]*kind{}
+	}
+	c.kinds[pattern] = newKind(pattern)
+	for _, w := range wildcardsOf(pattern) {
+		covered := slices.DeleteFunc(slices.Collect(maps.Keys(c.kinds)), func(p string) bool { return !w.covers(p) })
+		if len(covered) <= w.limit() {
+			continue
+		}
+		merged := newKind(w.String())
+		for _, p := range covered {
+			merged.absorb(c.kinds[p])
+			delete(c.kinds, p)
+		}
+		c.kinds[merged.Pattern], c.wildcards = merged, append(c.wildcards, w)
+		return merged
+	}
+	return c.kinds[pattern]
+}
+
+// list returns the kinds that are known to be locks, sorted by pattern.
+func (c *catalog) list(now time.Time, selected bool) (list []Kind) {
+	for _, pattern := range slices.Sorted(maps.Keys(c.kinds)) {
+		if k := c.kinds[pattern]; k.isLock {
+			k.Selected = selected
+			list = append(list, k.snapshot(now))
+		}
+	}
+	return list
+}

@@ -1,0 +1,344 @@
+package tap
+
+import (
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// This file decides who holds a key, given what each node stored after each request. It does no I/O.
+
+// A Hold is one client's possession of one key. It begins when a majority of the nodes has granted
+// the key.
+type Hold struct {
+	Kind   string // the pattern of the key's kind, which becomes more general as more keys are locked
+	Key    string // as the service named it; for a semaphore's slot, the name of the semaphore
+	Client *Client
+	Number int           // the client's number, starting from 1
+	TTL    time.Duration // how long the key outlives its latest renewal
+	// Foreign is set for another library's key, which may outlive the work that it protects.
+	Foreign bool
+	From    time.Time
+	// Until is when the hold ended. If it has not, Until is when it expires unless it is renewed.
+	Until time.Time
+	// Released is when the client sent a request after which it no longer had the key, or zero.
+	Released time.Time
+	// Renewed is when a node that already stored the key last confirmed it to the client, or zero.
+	Renewed time.Time
+	// TakenOver is when another client acquired the key, if that happened before any release.
+	TakenOver time.Time
+	Contended bool      // another client held the key shortly before, or has asked for it since
+	LastSeen  time.Time // when the client last sent a command
+
+	claim *claim
+}
+
+// claim is an owner that at least one node has stored under a key. It becomes a hold on a majority.
+type claim struct {
+	Hold
+	owner    string
+	kind     *kind // nil until it is a hold
+	votes    quorum.Set
+	created  time.Time
+	followed bool // see [Tap.Follow]
+	// releaseDue is when its release may reach the nodes, or zero if the client has not sent one.
+	releaseDue time.Time
+}
+
+func (c *claim) isHold() bool { return !c.From.IsZero() }
+
+// ended reports whether the hold was released or taken over, as opposed to being active or expired.
+func (c *claim) ended() bool { return !c.Released.IsZero() || !c.TakenOver.IsZero() }
+
+func (c *claim) snapshot() Hold {
+	h := c.Hold
+	h.Kind, h.Number, h.LastSeen, h.claim = c.kind.current().Pattern, c.Client.number, c.Client.lastRequest, c
+	return h
+}
+
+const (
+	// LongestTTL is the longest TTL that marks a key as a lock. SET NX with a longer TTL often just
+	// records that something has happened, so such keys count as locks only once one has been released.
+	LongestTTL = time.Minute
+	// lockingGap is the longest gap within one period of locking.
+	lockingGap = 250 * time.Millisecond
+	// lookBack is how many of the preceding holds are searched for a rival.
+	lookBack = 64
+	// maxRecent and maxKeys limit how many holds and how many locked keys the ledger remembers.
+	maxRecent, maxKeys = 100_000, 100_000
+)
+
+// ledger tracks the claims on all keys.
+type ledger struct {
+	Config
+	nodes   quorum.Set     // the independent masters
+	used    quorum.Set     // those to which other libraries have sent lock requests
+	tags    map[string]int // the index of each of a cluster's key prefixes
+	library bool           // a client uses this library
+
+	claims    map[string][]*claim // by key
+	pruned    time.Time
+	selected  catalog // the kinds of keys that match Keys
+	others    catalog
+	recent    []*claim // the latest holds
+	clients   int      // how many have held a lock
+	firstLock time.Time
+	locking   []Period
+}
+
+func newLedger(cfg Config) ledger {
+	return ledger{Config: cfg, tags: map[string]int{}, claims: map[string][]*claim{}}
+}
+
+// catalogOf returns the catalog that a key belongs in.
+func (l *ledger) catalogOf(key string) *catalog {
+	if len(l.Keys) == 0 || slices.ContainsFunc(l.Keys, func(pattern string) bool { return Match(pattern, key) }) {
+		return &l.selected
+	}
+	return &l.others
+}
+
+// isLock reports whether keys of this kind are known to be locks.
+func (l *ledger) isLock(key string) bool {
+	k := l.catalogOf(key).find(key)
+	return k != nil && k.isLock
+}
+
+// requested records a request on its way to a node.
+func (l *ledger) requested(at int, r *request) {
+	l.library = l.library || r.library
+	if r.acquires && !r.library {
+		l.used = l.used.With(at)
+	}
+	for _, key := range r.keys {
+		for _, c := range l.claims[key] {
+			c.Contended = c.Contended || c.Client != r.client
+		}
+	}
+	if r.library || slices.ContainsFunc(r.keys, l.isLock) {
+		l.markLocking(r.sent, r.sent)
+	}
+}
+
+// observe records what a node stored under a key after a request. It reports whether a hold began.
+//
+// Results from different connections can arrive out of order. A request therefore changes only the
+// claims that it concerns, and only those that existed when it was sent.
+func (l *ledger) observe(now time.Time, at int, r *request, s state) (began bool) {
+	l.prune(now)
+	at, need := l.voter(at, r)
+	for _, c := range slices.Clone(l.claims[s.key]) {
+		stored := slices.Contains(s.owners, c.owner)
+		switch {
+		case c.created.After(r.sent):
+		case stored && r.setNX && c.votes.Has(at): // The key expired, and its new owner has the same value.
+			c.votes = c.votes.Without(quorum.Set(0).With(at))
+			c.owner = ""
+		case !stored && c.votes.Has(at) && (r.deletes || r.names(c.owner)):
+			l.withdraw(s, c, at, r)
+		}
+	}
+	for _, owner := range s.owners {
+		c := l.claimOf(now, s.key, owner, r)
+		if c == nil {
+			continue
+		}
+		renews := c.votes.Has(at)
+		c.votes = c.votes.With(at)
+		if c.votes.Len() >= need && renews && c.TakenOver.IsZero() && r.sent.After(c.Released) {
+			l.reopen(s.key, c)
+		}
+		if c.ended() {
+			continue
+		}
+		if c.TTL = max(c.TTL, s.ttl); r.library {
+			c.TTL = l.MaxTTL
+		}
+		if renews {
+			c.Renewed = now
+		}
+		// An attempt to acquire is not a renewal, and neither is the EXPIRE that follows SETNX.
+		if renews && c.isHold() && !r.acquires && (r.names(owner) || now.Sub(c.From) > c.TTL) {
+			c.kind.current().managed = true
+		}
+		c.Until = now.Add(min(c.TTL, LongestTTL+l.MaxTTL))
+		if !c.isHold() && c.votes.Len() >= need {
+			l.begin(now, s.key, c, r.library)
+			began = true
+		}
+		l.noteHeld(c, now)
+	}
+	return began
+}
+
+// voter returns which vote a request to a node counts as, and how many votes make a majority. Other
+// libraries may use fewer nodes than there are.
+func (l *ledger) voter(at int, r *request) (index, need int) {
+	switch {
+	case r.prefix != "":
+		const tags = 3
+		if _, known := l.tags[r.prefix]; !known && len(l.tags) < tags {
+			l.tags[r.prefix] = len(l.tags)
+		}
+		return l.tags[r.prefix], tags/2 + 1
+	case r.library:
+		return at, l.nodes.Len()/2 + 1
+	}
+	return at, l.used.Len()/2 + 1
+}
+
+// claimOf returns the claim that a request has made or renewed, or nil if owner is someone else's.
+func (l *ledger) claimOf(now time.Time, key, owner string, r *request) *claim {
+	for _, c := range l.claims[key] {
+		// EXPIRE renews a key without naming its owner.
+		if c.owner == owner && c.Client == r.client && (r.names(owner) || !r.acquires) {
+			return c
+		}
+	}
+	// If all clients store the same value, only the reply to SET NX shows whose the key is.
+	taken := !r.setNX && slices.ContainsFunc(l.claims[key], func(c *claim) bool { return c.owner == owner })
+	if !r.acquires || !r.names(owner) || taken || len(l.claims) >= maxKeys {
+		return nil
+	}
+	c := &claim{Hold: Hold{Key: node.NameOfKey(key), Client: r.client, Foreign: !r.library}, owner: owner, created: now}
+	l.claims[key] = append(l.claims[key], c)
+	return c
+}
+
+// begin turns a claim into a hold, which ends the holds that it excludes.
+func (l *ledger) begin(now time.Time, key string, c *claim, library bool) {
+	for _, old := range slices.Clone(l.claims[key]) {
+		bothRead := protocol.Value(old.owner).Reader() && protocol.Value(c.owner).Reader()
+		if old == c || !old.isHold() || old.ended() || bothRead {
+			continue
+		}
+		if old.Client == c.Client { // a handoff between goroutines, or the client's next attempt
+			l.release(old, now, library) // Another library's key has expired instead.
+			l.remove(key, old)
+			continue
+		}
+		// Keep the claim, because the result of its release may still be on its way.
+		old.TakenOver, old.Until = now, earlier(old.Until, now)
+		delete(old.kind.current().open, old)
+	}
+	if c.From = now; c.Client.number == 0 {
+		l.clients++
+		c.Client.number = l.clients
+	}
+	c.kind = l.catalogOf(c.Key).add(c.Key)
+	c.kind.isLock = c.kind.isLock || library || c.TTL <= LongestTTL
+	c.kind.managed = c.kind.managed || library
+	c.kind.begin(c)
+	// A client that has been waiting in the key's queue sends no request during this hold.
+	for _, before := range l.recent[max(0, len(l.recent)-lookBack):] {
+		c.Contended = c.Contended || before.Key == c.Key && before.Client != c.Client
+	}
+	if len(l.recent) == maxRecent {
+		l.recent = slices.Delete(l.recent, 0, maxRecent/2)
+	}
+	l.recent = append(l.recent, c)
+}
+
+// withdraw removes a node's vote. The first one that a client gives up ends its hold.
+func (l *ledger) withdraw(s state, c *claim, at int, r *request) {
+	if c.isHold() && c.Released.IsZero() {
+		// If the key has another owner, the request may be a failed attempt to acquire it again.
+		l.release(c, r.sent, r.library || len(s.owners) == 0)
+	}
+	if c.votes = c.votes.Without(quorum.Set(0).With(at)); c.votes.Len() == 0 {
+		l.remove(s.key, c)
+	}
+}
+
+// release ends a hold. deliberate is false if the client may just have let the key expire.
+func (l *ledger) release(c *claim, at time.Time, deliberate bool) {
+	if c.Released = at; at.Before(c.TakenOver) {
+		c.TakenOver = time.Time{}
+	}
+	delete(c.kind.current().open, c)
+	if deliberate && at.Before(c.Until) { // Otherwise it had expired, and its length says nothing about the work.
+		c.Until = later(at, c.From)
+		k := c.kind.current()
+		k.isLock, k.managed = true, true
+		k.addLengths(c.Until.Sub(c.From))
+		l.noteHeld(c, c.Until)
+	}
+}
+
+// reopen resumes a hold that seemed to be released, because one node had lost its data.
+func (l *ledger) reopen(key string, c *claim) {
+	succeeded := slices.ContainsFunc(l.claims[key], func(other *claim) bool { return other.From.After(c.From) })
+	if !c.Released.IsZero() && !succeeded {
+		c.Released = time.Time{}
+		c.kind.current().open[c] = true
+	}
+}
+
+// noteHeld records that a claim was held from its beginning until at.
+func (l *ledger) noteHeld(c *claim, at time.Time) {
+	if !c.isHold() || !c.kind.current().isLock {
+		return
+	}
+	k := c.kind.current()
+	k.Longest, k.Last = max(k.Longest, at.Sub(c.From)), later(k.Last, at)
+	if l.firstLock.IsZero() {
+		l.firstLock = c.From
+	}
+	l.markLocking(c.From, at)
+}
+
+// markLocking adds a period, and merges it with those that it touches.
+func (l *ledger) markLocking(from, until time.Time) {
+	for len(l.locking) > 0 {
+		last := l.locking[len(l.locking)-1]
+		if from.Sub(last.Until) > lockingGap {
+			break
+		}
+		from, until = earlier(from, last.From), later(until, last.Until)
+		l.locking = l.locking[:len(l.locking)-1]
+	}
+	l.locking = append(l.locking, Period{from, until})
+}
+
+// prune forgets expired claims, at most once a second.
+func (l *ledger) prune(now time.Time) {
+	if now.Sub(l.pruned) < time.Second {
+		return
+	}
+	l.pruned = now
+	for key, claims := range l.claims {
+		for _, c := range slices.Clone(claims) {
+			awaitsRival := c.followed && !c.ended()
+			if now.Sub(c.Until) > l.MaxTTL && !awaitsRival {
+				l.remove(key, c)
+			}
+		}
+	}
+}
+
+func (l *ledger) remove(key string, c *claim) {
+	if c.isHold() {
+		delete(c.kind.current().open, c)
+	}
+	l.claims[key] = slices.DeleteFunc(l.claims[key], func(other *claim) bool { return other == c })
+	if len(l.claims[key]) == 0 {
+		delete(l.claims, key)
+	}
+}
+
+func earlier(a, b time.Time) time.Time {
+	if b.Before(a) {
+		return b
+	}
+	return a
+}
+
+func later(a, b time.Time) time.Time {
+	if b.After(a) {
+		return b
+	}
+	return a
+}

@@ -1,0 +1,110 @@
+package tap
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// scene feeds a ledger for three nodes, with times in milliseconds.
+type scene struct {
+	ledger
+	clients map[string]*Client
+}
+
+func newScene() *scene {
+	s := &scene{newLedger(Config{MaxTTL: 2 * time.Second}), map[string]*Client{}}
+	s.nodes = quorum.All(3)
+	return s
+}
+
+func at(ms int) time.Time { return time.Unix(1, 0).Add(time.Duration(ms) * time.Millisecond) }
+
+// result records that owner's request for key was sent at one time, and found stored at another.
+func (s *scene) result(sent, seen int, key, owner, stored string, nodes ...int) {
+	if s.clients[owner] == nil {
+		s.clients[owner] = &Client{id: owner}
+	}
+	r := &request{args: []string{owner}, traits: traits{library: true, acquires: true}, client: s.clients[owner], sent: at(sent)}
+	for _, node := range nodes {
+		s.observe(at(seen), node, r, state{key: key, owners: []string{stored}})
+	}
+}
+
+func TestSplitVoteIsNoHold(t *testing.T) {
+	s := newScene()
+	s.result(0, 1, "k", "a", "a", 0)
+	s.result(0, 1, "k", "b", "b", 1)
+	s.result(0, 1, "k", "a", "b", 1)
+	if len(s.recent) > 0 || !s.firstLock.IsZero() {
+		t.Errorf("got %d holds", len(s.recent))
+	}
+}
+
+// A waiter's grant can be recorded before the release that made it possible.
+func TestLateReleaseIsNoTakeover(t *testing.T) {
+	s := newScene()
+	s.result(0, 1, "k", "a", "a", 0, 1, 2)
+	s.result(6, 7, "k", "b", "b", 0, 1, 2)
+	s.result(5, 8, "k", "a", "reserved", 0, 1, 2)
+	if a, b := s.recent[0], s.recent[1]; !a.TakenOver.IsZero() || a.Released != at(5) || b.ended() || a.kind.Typical != 4*time.Millisecond {
+		t.Errorf("got %+v and %+v", a.Hold, b.Hold)
+	}
+}
+
+func TestHoldSurvivesTheDataLossOfOneNode(t *testing.T) {
+	s := newScene()
+	s.result(0, 1, "k", "a", "a", 0, 1, 2)
+	s.result(100, 101, "k", "a", "", 0)
+	s.result(200, 201, "k", "a", "a", 1, 2)
+	if open := s.selected.list(at(300), true)[0].Open; len(s.recent) != 1 || len(open) != 1 {
+		t.Errorf("got %d holds, of which %d are open", len(s.recent), len(open))
+	}
+}
+
+// Only a release or a renewal shows that another library's key is held for the duration of some work.
+func TestKeysThatAreNeverReleased(t *testing.T) {
+	setNX := request{args: []string{"a"}, traits: traits{acquires: true}, setNX: true}
+	acquire := request{args: []string{"a"}, traits: traits{acquires: true}}
+	script, expire := request{args: []string{"a"}}, *parseRequest("EXPIRE", []string{"k", "a"}, nil)
+	for name, c := range map[string]struct {
+		next   request // after SET NX with a TTL of 1 s, whose result was recorded at 5 ms
+		at     int
+		owners []string
+		want   bool
+	}{
+		"acquired again":          {setNX, 1002, []string{"a"}, true},
+		"a script acquires again": {acquire, 1002, []string{"a"}, true},
+		"a script finds a rival":  {acquire, 1002, []string{"b"}, true},
+		"EXPIRE right away":       {expire, 6, []string{"a"}, true},
+		"deleted after expiry":    {request{deletes: true}, 1100, nil, true},
+		"deleted":                 {request{deletes: true}, 20, nil, false},
+		"released by a script":    {script, 20, nil, false},
+		"renewed by a script":     {script, 300, []string{"a"}, false},
+		"kept alive by EXPIRE":    {expire, 1100, []string{"a"}, false},
+	} {
+		s, first, client := newScene(), setNX, &Client{}
+		first.client, first.sent, c.next.client, c.next.sent = client, at(0), client, at(c.at)
+		s.observe(at(5), 0, &first, state{key: "k", owners: []string{"a"}, ttl: time.Second})
+		s.observe(at(c.at), 0, &c.next, state{key: "k", owners: c.owners, ttl: time.Second})
+		if k := s.selected.list(at(c.at), true)[0]; k.NeverReleased != c.want || c.want && k.Typical != 0 {
+			t.Errorf("%s: got %+v", name, k)
+		}
+	}
+}
+
+func TestExpiredClaimsAreForgotten(t *testing.T) {
+	s := newScene()
+	for i := range 1000 {
+		s.result(i*100, i*100, fmt.Sprint("k/", i), "a", "a", 0, 1)
+		s.recent[0].followed = true
+	}
+	if open := len(s.recent[0].kind.open); len(s.claims) > 60 || open > 60 {
+		t.Errorf("got %d keys and %d open holds", len(s.claims), open)
+	}
+	if s.result(100_000, 100_000, "k/0", "b", "b", 0, 1); s.recent[0].TakenOver.IsZero() {
+		t.Error("the takeover of a followed hold was missed")
+	}
+}

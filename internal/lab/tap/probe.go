@@ -1,0 +1,78 @@
+package tap
+
+import (
+	"math"
+	"strconv"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// This file finds out what a request did. Every lock library encodes the results of its scripts
+// differently, so the tap does not interpret them. Instead, it follows each request with read-only
+// commands, called probes, on the same connection. The client never sees their replies.
+
+// never is the TTL of a key that does not expire.
+const never = time.Duration(math.MaxInt64)
+
+// state is what one node stored under a key right after a request.
+type state struct {
+	key    string
+	owners []string      // none if the key does not exist
+	ttl    time.Duration // 0 if it was not probed
+}
+
+// probes returns the commands to send after the request: one for all keys, and then the same number
+// for each key.
+func (r *request) probes() [][]string {
+	probes := [][]string{{"MGET"}}
+	reads := r.reads()
+	for _, key := range r.keys {
+		probes[0] = append(probes[0], r.prefix+key)
+		switch {
+		case reads:
+			probes = append(probes, []string{"ZRANGE", r.prefix + node.ReadersPrefix + key, "0", "-1"})
+		case r.hashes:
+			probes = append(probes, []string{"PTTL", key}, []string{"HKEYS", key})
+		case !r.library:
+			probes = append(probes, []string{"PTTL", key})
+		}
+	}
+	return probes
+}
+
+// states interprets the replies to the probes. It leaves out keys whose owners they do not reveal.
+func (r *request) states(replies []value) (states []state) {
+	values, perKey := replies[0].items, (len(replies)-1)/len(r.keys)
+	if len(values) != len(r.keys) { // such as a cluster's redirect
+		return nil
+	}
+	for i, key := range r.keys {
+		s, details := state{key: key}, replies[1+i*perKey:][:perKey]
+		if !values[i].null {
+			s.owners = []string{values[i].text}
+		}
+		if r.library && values[i].text == protocol.AllReaders {
+			if len(details) == 0 {
+				continue
+			}
+			s.owners = details[0].strings()
+		}
+		if !r.library {
+			ms, err := strconv.ParseInt(details[0].text, 10, 64)
+			if len(details) > 1 {
+				s.owners = append(s.owners, details[1].strings()...)
+			}
+			const missing = -2
+			if err != nil || ms != missing && len(s.owners) == 0 {
+				continue
+			}
+			if s.ttl = never; ms >= 0 && ms < int64(never/time.Millisecond) {
+				s.ttl = time.Duration(ms+1) * time.Millisecond
+			}
+		}
+		states = append(states, s)
+	}
+	return states
+}

@@ -1,0 +1,197 @@
+package tap
+
+import (
+	"crypto/sha1"
+	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// This file recognizes the commands that may acquire, renew or release a lock.
+
+// request is a command, or a whole transaction, that names keys.
+type request struct {
+	keys   []string
+	args   []string // the remaining arguments, one of which may be a lock's owner
+	prefix string   // what precedes each key on the server; only this library's scripts have one, in a cluster
+	traits
+	setNX   bool // it is a single SET NX, whose reply says whether it acquired the key
+	deletes bool // it deletes its keys regardless of their owners
+
+	client *Client
+	sent   time.Time
+}
+
+// traits are what a command or a script may do.
+type traits struct {
+	library  bool // it comes from this library
+	acquires bool // it may store a key on the condition that the key is free
+	releases bool // its purpose is to delete keys
+	hashes   bool // it uses hashes, in which reentrant locks such as Redisson's store their owners
+}
+
+// parseRequest returns the request in a command whose name is in upper case. It returns nil if the
+// command cannot concern a lock.
+func parseRequest(name string, args []string, known *scripts) *request {
+	if len(args) == 0 {
+		return nil
+	}
+	r := &request{keys: args[:1], args: args[1:]}
+	switch name {
+	case "EVAL":
+		return parseScript(known.add(args[0]), args[1:])
+	case "EVALSHA":
+		return parseScript(known.find(args[0]), args[1:])
+	case "SCRIPT":
+		if len(args) == 2 && strings.EqualFold(args[0], "LOAD") {
+			known.add(args[1])
+		}
+		return nil
+	case "SET", "SETNX":
+		if len(args) < 2 {
+			return nil
+		}
+		r.args = args[1:2]
+		has := func(option string) bool {
+			return slices.ContainsFunc(args[2:], func(arg string) bool { return strings.EqualFold(arg, option) })
+		}
+		r.acquires = name == "SETNX" || has("NX")
+		r.setNX = r.acquires && !has("GET")
+	case "DEL", "UNLINK", "GETDEL":
+		r.keys, r.args, r.deletes, r.releases = args, nil, true, true
+	case "EXPIRE", "PEXPIRE", "EXPIREAT", "PEXPIREAT":
+		r.args = nil // a time, which must not be mistaken for an owner
+	case "DELEX", "DELIFEQ":
+		r.releases = true
+	default:
+		return nil
+	}
+	return r.withLockKeys()
+}
+
+// parseScript returns the request of a script. args are the number of keys, the keys, and the rest.
+func parseScript(script traits, args []string) *request {
+	keys, args, ok := splitKeys(args)
+	if !ok {
+		return nil
+	}
+	r := &request{keys: keys, args: args, traits: script}
+	if wrapped := len(keys) == 1 && strings.HasPrefix(keys[0], node.Prefix+"{"); wrapped { // see node/lua/keyspace.lua
+		r.prefix, r.library = keys[0], true
+		r.keys, r.args, _ = splitKeys(args)
+	}
+	r.library = r.library || slices.ContainsFunc(r.keys, func(key string) bool { return strings.HasPrefix(key, node.Prefix) })
+	if r.library { // Its queries, such as that of Locker.Holder, name no owner.
+		r.acquires, r.hashes = true, false
+		r.releases = slices.Index(r.keys, node.Prefix+"tombstones") == 0 // see node/lua/owned.lua
+		r.args = slices.DeleteFunc(slices.Clone(r.args), func(arg string) bool { return protocol.Value(arg).OwnerID() == "" })
+		if len(r.args) == 0 {
+			return nil
+		}
+	}
+	return r.withLockKeys()
+}
+
+func splitKeys(args []string) (keys, rest []string, ok bool) {
+	if len(args) == 0 {
+		return nil, nil, false
+	}
+	n, err := strconv.Atoi(args[0])
+	if err != nil || n < 0 || n >= len(args) {
+		return nil, nil, false
+	}
+	return args[1 : n+1], args[n+1:], true
+}
+
+// withLockKeys removes the library's bookkeeping keys. It returns nil if no key is left.
+func (r *request) withLockKeys() *request {
+	r.keys = slices.DeleteFunc(slices.Clone(r.keys), func(key string) bool { return !node.IsLock(key) })
+	if len(r.keys) == 0 {
+		return nil
+	}
+	return r
+}
+
+// include adds a command to a transaction.
+func (r *request) include(command *request) {
+	r.keys, r.args = append(r.keys, command.keys...), append(r.args, command.args...)
+	r.acquires, r.hashes, r.deletes = r.acquires || command.acquires, r.hashes || command.hashes, r.deletes || command.deletes
+	r.releases = r.releases || command.releases
+}
+
+// names reports whether the request carries an owner. Some scripts store their argument together with
+// something else, such as a fencing token.
+func (r *request) names(owner string) bool {
+	const shortestToken = 16
+	return slices.ContainsFunc(r.args, func(arg string) bool {
+		return arg == owner || !r.library && len(arg) >= shortestToken && strings.Contains(owner, arg)
+	})
+}
+
+// locker returns the ID of the library's Locker that sent the request, or "" if it is unknown.
+func (r *request) locker() string {
+	if !r.library {
+		return ""
+	}
+	return protocol.Value(r.args[0]).Process()
+}
+
+// reads reports whether the request concerns one of the library's read locks.
+func (r *request) reads() bool {
+	return r.library && slices.ContainsFunc(r.args, func(arg string) bool { return protocol.Value(arg).Reader() })
+}
+
+// scripts remembers the traits of scripts by their digests. The zero value is ready to use.
+type scripts struct {
+	mu       sync.Mutex
+	byDigest map[string]traits // guarded by mu
+}
+
+// maxScripts limits the memory that a client can use up by generating a script for each call.
+const maxScripts = 10_000
+
+var (
+	testsForKey = regexp.MustCompile(`(?i)['"](nx|[hm]?setnx|h?exists)['"]`)
+	getsThenSet = regexp.MustCompile(`(?is)['"]get['"].*['"](set|p?setex)['"][^\n]*(ARGV|token|owner)`)
+	setsExpiry  = regexp.MustCompile(`(?i)['"](p?expire|px|ex|p?setex)(at)?['"]`)
+	deletesKey  = regexp.MustCompile(`(?i)['"](del|unlink)['"]`)
+	usesHashes  = regexp.MustCompile(`(?i)['"]h(set|setnx|incrby|exists|del|get)['"]`)
+)
+
+// add returns the traits of a script, and remembers them for EVALSHA.
+func (s *scripts) add(source string) traits {
+	digest := fmt.Sprintf("%x", sha1.Sum([]byte(source)))
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	t, found := s.byDigest[digest]
+	if found {
+		return t
+	}
+	conditional := testsForKey.MatchString(source) || getsThenSet.MatchString(source)
+	t = traits{
+		library:  strings.Contains(source, "'"+node.Prefix),
+		acquires: conditional && setsExpiry.MatchString(source),
+		releases: deletesKey.MatchString(source),
+		hashes:   usesHashes.MatchString(source),
+	}
+	if s.byDigest == nil {
+		s.byDigest = map[string]traits{}
+	}
+	if len(s.byDigest) < maxScripts {
+		s.byDigest[digest] = t
+	}
+	return t
+}
+
+func (s *scripts) find(digest string) traits {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.byDigest[strings.ToLower(digest)]
+}

@@ -1,0 +1,121 @@
+package tap
+
+import (
+	"bufio"
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"strconv"
+)
+
+// This file reads and writes the Redis protocol, in both RESP2 and RESP3.
+
+// value is one element of the protocol.
+type value struct {
+	kind  byte // the type prefix, such as '$' or '*'
+	null  bool
+	text  string  // set for a scalar
+	items []value // set for an aggregate
+}
+
+func (v value) isError() bool { return v.kind == '-' || v.kind == '!' }
+
+// strings returns the text of each item of an aggregate.
+func (v value) strings() []string {
+	texts := make([]string, len(v.items))
+	for i, item := range v.items {
+		texts[i] = item.text
+	}
+	return texts
+}
+
+var errProtocol = errors.New("not the Redis protocol")
+
+const (
+	bufferSize = 64 << 10 // also the longest line
+	maxDepth   = 32
+)
+
+// decoder reads values from a stream. It keeps their encoded form, so that a proxy can forward them
+// unchanged.
+type decoder struct {
+	in  *bufio.Reader
+	raw bytes.Buffer // what the latest call of next consumed, even if it failed
+}
+
+func newDecoder(r io.Reader) *decoder { return &decoder{in: bufio.NewReaderSize(r, bufferSize)} }
+
+// next reads one value. It returns errProtocol if the stream is malformed.
+func (d *decoder) next() (value, error) {
+	if d.raw.Reset(); d.raw.Cap() > 16*bufferSize {
+		d.raw = bytes.Buffer{}
+	}
+	return d.read(0)
+}
+
+func (d *decoder) read(depth int) (v value, err error) {
+	line, err := d.in.ReadSlice('\n')
+	d.raw.Write(line)
+	if err != nil && err != bufio.ErrBufferFull {
+		return v, err
+	}
+	line, terminated := bytes.CutSuffix(line, []byte("\r\n"))
+	if !terminated || len(line) == 0 || depth > maxDepth {
+		return v, errProtocol
+	}
+	v.kind = line[0]
+	switch v.kind {
+	case '+', '-', ':', ',', '#', '(', '_':
+		v.text, v.null = string(line[1:]), v.kind == '_'
+		return v, nil
+	}
+	size, err := strconv.ParseInt(string(line[1:]), 10, 32)
+	if err != nil {
+		return v, errProtocol
+	}
+	v.null = size < 0
+	switch v.kind {
+	case '$', '!', '=':
+		if !v.null {
+			v.text, err = d.readBulk(size)
+		}
+		return v, err
+	case '*', '~', '>':
+	case '%':
+		size *= 2
+	default:
+		return v, errProtocol
+	}
+	for range size {
+		item, err := d.read(depth + 1)
+		if err != nil {
+			return v, err
+		}
+		v.items = append(v.items, item)
+	}
+	return v, nil
+}
+
+// readBulk reads a string and its line ending. It allocates memory only as the bytes arrive.
+func (d *decoder) readBulk(size int64) (string, error) {
+	start := d.raw.Len()
+	for left := int(size) + 2; left > 0; {
+		chunk, err := d.in.Peek(min(left, bufferSize))
+		d.raw.Write(chunk)
+		_, _ = d.in.Discard(len(chunk)) // cannot fail: the bytes are buffered
+		if left -= len(chunk); err != nil {
+			return "", err
+		}
+	}
+	return string(d.raw.Bytes()[start : d.raw.Len()-2]), nil
+}
+
+// appendCommand appends the encoding of a command.
+func appendCommand(b []byte, args ...string) []byte {
+	b = fmt.Appendf(b, "*%d\r\n", len(args))
+	for _, arg := range args {
+		b = fmt.Appendf(b, "$%d\r\n%s\r\n", len(arg), arg)
+	}
+	return b
+}

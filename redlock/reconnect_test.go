@@ -90,6 +90,33 @@ func TestTryLockWorksSoonAfterCheckSucceeds(t *testing.T) {
 	})
 }
 
+// A dial that times out does not take a candidate with it. Here Check prompts a candidate just before
+// the dial times out.
+func TestCandidateOutlivesTheDialThatItRaces(t *testing.T) {
+	const limit, rtt = redlock.DefaultNodeTimeout, 10 * time.Millisecond
+	inPhases(t, 20, 10*rtt, func(t *testing.T, phase time.Duration) {
+		network := &memory.Network{ConnectLimit: limit}
+		network.SetRTT(rtt)
+		l := startNodes(t, 1).across(t, network, redlock.Config{})
+		mustUnlock(t, mustLock(t, l, "warm up"))
+		time.Sleep(time.Second)
+		network.Begin(memory.DeadPath)
+		_, _ = l.TryLock(t.Context(), "k")
+		_, _ = l.Check(t.Context())
+		time.Sleep(time.Minute)
+		for before := network.Dials(); network.Dials() == before; {
+			time.Sleep(time.Millisecond)
+		}
+		time.Sleep(limit - 10*rtt + phase)
+		network.Heal()
+		must(l.Check(t.Context()))
+		time.Sleep(300 * time.Millisecond)
+		if _, err := l.TryLock(t.Context(), "k"); err != nil {
+			t.Errorf("phase %v: %v", phase, err)
+		}
+	})
+}
+
 // A candidate that answers becomes the connection, so a dead connection costs one dial.
 func TestCandidateBecomesTheConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -122,6 +122,13 @@ func (c *connector) usualOpening() time.Duration { return min(c.opening, c.node.
 
 func (c *connector) unit() time.Duration { return min(c.node.cfg.Timeout, longestUnit) }
 
+// promptly returns the time within which a healthy node accepts or refuses a connection.
+func (c *connector) promptly() time.Duration {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.unit()/2 + c.usualOpening()
+}
+
 // awaitTurn blocks until the next attempt is due or ctx is done.
 func (c *connector) awaitTurn(ctx context.Context) error {
 	for wait, changed := c.untilDue(); wait > 0 && ctx.Err() == nil; wait, changed = c.untilDue() {
@@ -165,7 +172,11 @@ func (c *connector) connect() (_ dialed, err error) {
 	defer cancel()
 	endRace := c.race(rival{}, cancel)
 	own, err := c.open(ctx, limit, nil)
-	switch winner := endRace(); {
+	var patience time.Duration
+	if err != nil { // A candidate has used up its turn, so it must not fail merely because this dial has.
+		patience = c.promptly()
+	}
+	switch winner := endRace(patience); {
 	case err != nil && winner.Conn != nil:
 		own, err = winner, nil
 	case err != nil:
@@ -191,8 +202,8 @@ func (c *connector) open(ctx context.Context, limit time.Duration, silent net.Co
 	defer cancel()
 	conn, err := Dialer(o, limit)(bounded, o.Network, o.Addr)
 	took := clock.Now().Mono() - began
+	isPrompt := took < c.promptly()
 	c.mu.Lock()
-	isPrompt := took < c.unit()/2+c.usualOpening()
 	isOutdated := c.history.last == answered && c.history.at > began
 	if err == nil {
 		c.opening = took
@@ -238,15 +249,17 @@ type rival struct {
 
 // race enters state silent. It opens one candidate after another until one answers, and then calls won.
 //
-// The returned function ends the race and enters state ready. Its caller owns the winner, whose Conn
-// is nil if no candidate has answered.
-func (c *connector) race(r rival, won func()) (end func() (winner dialed)) {
+// The returned function ends the race and enters state ready. If a candidate is in progress, it first
+// waits up to patience for a winner. Its caller owns the winner, whose Conn is nil if there is none.
+func (c *connector) race(r rival, won func()) (end func(patience time.Duration) (winner dialed)) {
 	c.enter(silent)
 	ctx, stop := context.WithCancel(c.node.ctx)
 	winners := make(chan dialed, 1)
 	// A user's Dialer may ignore its context, so only Close waits for the candidates.
 	var mu sync.Mutex // makes stopping the race and delivering its winner exclusive
+	var inProgress atomic.Int32
 	try := func(ctx context.Context, limit time.Duration) {
+		defer inProgress.Add(-1)
 		candidate, ok := c.tryCandidate(ctx, limit, r)
 		mu.Lock()
 		defer mu.Unlock()
@@ -265,6 +278,7 @@ func (c *connector) race(r rival, won func()) (end func() (winner dialed)) {
 		}
 		for err := c.awaitTurn(ctx); err == nil; {
 			attempt, abandon := context.WithCancel(ctx)
+			inProgress.Add(1)
 			limit := c.begin()
 			c.node.cfg.Background.Go(func() { try(attempt, limit) })
 			expired := time.Now().Add(limit)
@@ -272,7 +286,13 @@ func (c *connector) race(r rival, won func()) (end func() (winner dialed)) {
 			time.AfterFunc(time.Until(expired), abandon) // A last chance must not cut a slow dial short.
 		}
 	})
-	return func() (winner dialed) {
+	return func(patience time.Duration) (winner dialed) {
+		if patience > 0 && inProgress.Load() > 0 {
+			select {
+			case <-time.After(patience):
+			case <-ctx.Done():
+			}
+		}
 		mu.Lock()
 		stop()
 		close(winners)

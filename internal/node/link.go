@@ -167,7 +167,7 @@ func (l *link) transferSlowly(transfer func() (int, error), setDeadline func(tim
 		l.onLate()
 		<-done
 	}
-	if winner := endRace(); winner.Conn != nil && err == nil {
+	if winner := endRace(0); winner.Conn != nil && err == nil {
 		_ = winner.Close()
 	} else if winner.Conn != nil {
 		l.wait.abandoned = true

@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"net"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -65,6 +67,31 @@ func TestOnlyAnOutageIsNoQuorum(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+// Check opens a connection of its own and takes several round trips on it. Healthy nodes are not to
+// blame if that takes longer than the caller allows.
+func TestInterruptedCheckIsNotAnOutage(t *testing.T) {
+	const ms = time.Millisecond
+	for _, c := range []struct{ dial, roundTrip time.Duration }{{150 * ms, ms}, {400 * ms, 20 * ms}, {0, 200 * ms}} {
+		inPhases(t, 20, c.dial+8*c.roundTrip, func(t *testing.T, limit time.Duration) {
+			to, _ := newRemoteSite(t, 1).options(c.roundTrip)
+			dial := to[0].Dialer
+			to[0].Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+				time.Sleep(c.dial)
+				return dial(ctx, network, addr)
+			}
+			l := testutil.Locker(t, redlock.Config{}, to...)
+			mustUnlock(t, mustLock(t, l, "connect"))
+			time.Sleep(5 * time.Second)
+			ctx, cancel := context.WithTimeout(t.Context(), limit)
+			defer cancel()
+			if _, err := l.Check(ctx); errors.Is(err, redlock.ErrNoQuorum) {
+				t.Errorf("%+v, limit %v: got %v", c, limit, err)
+			}
+			time.Sleep(time.Second)
+		})
 	}
 }
 

@@ -122,20 +122,36 @@ func TestEffects(t *testing.T) {
 	}
 }
 
+// A signal reaches every client in a process, so one pause would end another.
+func TestOneSignalPerProcess(t *testing.T) {
+	aim := func(pid int) *strike {
+		return &strike{hold: tap.Hold{Client: &tap.Client{}}, process: &os.Process{Pid: pid}}
+	}
+	c := commandRun{run: &run{}, strikes: []*strike{aim(1)}}
+	if same, other := c.isStruck(aim(1)), c.isStruck(aim(2)); !same || other {
+		t.Errorf("got %v for the same process, and %v for another", same, other)
+	}
+}
+
 func TestOutlastsLease(t *testing.T) {
 	const s = time.Second
-	held := func(d time.Duration) tap.Hold { return tap.Hold{TTL: 2 * s, From: moment(0), Renewed: moment(d)} }
 	for name, c := range map[string]struct {
 		own, rival, typical time.Duration
+		maxTTL              time.Duration // The lease lasts 2 s.
 		want                bool
 	}{
-		"short work":                 {0, 0, 200 * ms, false},
-		"renewed, but within a TTL":  {700 * ms, 1400 * ms, 1900 * ms, false},
-		"long work":                  {0, 0, 3 * s, true},
-		"never released":             {0, 0, 0, true},
-		"canceled at the end":        {0, 3 * s, s, true},
-		"cut late in a lengthy hold": {3 * s, 0, s, true},
+		"short work":                 {0, 0, 200 * ms, 2 * s, false},
+		"renewed, but within a TTL":  {700 * ms, 1400 * ms, 1900 * ms, 2 * s, false},
+		"over before the takeover":   {500 * ms, 0, 2200 * ms, 2 * s, false},
+		"long work":                  {0, 0, 3 * s, 2 * s, true},
+		"TTL below MaxTTL":           {0, 0, 3 * s, 30 * s, true},
+		"never released":             {0, 0, 0, 2 * s, true},
+		"canceled at the end":        {0, 3 * s, s, 2 * s, true},
+		"cut late in a lengthy hold": {3 * s, 0, s, 2 * s, true},
 	} {
+		held := func(d time.Duration) tap.Hold {
+			return tap.Hold{TTL: c.maxTTL, From: moment(0), Renewed: moment(d), TakenOver: moment(d + 2*s)}
+		}
 		if got := outlastsLease(held(c.own), []tap.Hold{held(c.rival)}, c.typical); got != c.want {
 			t.Errorf("%s: got %v", name, got)
 		}

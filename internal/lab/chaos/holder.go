@@ -92,7 +92,7 @@ func (c *commandRun) tryStrike(s *search, fault testbed.Fault) (_ *strike, wait 
 		// The first lookup may take longer than the hold, but the next one is cached.
 		hit.process = c.processOf(t.Client)
 	}
-	if unreachable := fault.Kind != testbed.Cut && hit.process == nil; unreachable || c.isStruck(t.Client) {
+	if unreachable := fault.Kind != testbed.Cut && hit.process == nil; unreachable || c.isStruck(hit) {
 		s.spared[t.Client] = time.Now().Add(recoveryTime / 2) // it may be reconnecting
 		return nil, 0
 	}
@@ -143,12 +143,13 @@ func (c *commandRun) catch(hit *strike) bool {
 	return holds
 }
 
-// isStruck reports whether a client is dead, or in the middle of another fault.
-func (c *commandRun) isStruck(client *tap.Client) bool {
+// isStruck reports whether the client or process that hit aims at is dead, or in the middle of another fault.
+func (c *commandRun) isStruck(hit *strike) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, s := range c.strikes {
-		if s.hold.Client == client && s.ended.IsZero() {
+		sameProcess := s.process != nil && hit.process != nil && s.process.Pid == hit.process.Pid
+		if (s.hold.Client == hit.hold.Client || sameProcess) && s.ended.IsZero() {
 			return true
 		}
 	}

@@ -183,6 +183,8 @@ func (s *strike) effect(h tap.Hold, stopped, exited time.Time) Effect {
 // none was released, and the hold that took over. The typical length alone can be too low, because
 // holds that are cut have no length, and those at the end of a run are often canceled.
 func outlastsLease(h tap.Hold, successors []tap.Hold, typical time.Duration) bool {
-	isLong := func(other tap.Hold) bool { return other.Renewed.Sub(other.From) > h.TTL }
-	return typical == 0 || typical > h.TTL || isLong(h) || len(successors) > 0 && isLong(successors[0])
+	untilRival := h.TakenOver.Sub(h.From)
+	lease := min(h.TTL, untilRival) // For this library's locks, the TTL is only an upper bound.
+	isLong := func(other tap.Hold) bool { return other.Renewed.Sub(other.From) > lease }
+	return typical == 0 || typical > untilRival || isLong(h) || len(successors) > 0 && isLong(successors[0])
 }

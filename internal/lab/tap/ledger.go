@@ -39,6 +39,7 @@ type Hold struct {
 // claim is an owner that at least one node has stored under a key. It becomes a hold on a majority.
 type claim struct {
 	Hold
+	stored   string // the key on the nodes, which tells a semaphore's slots apart
 	owner    string
 	kind     *kind // nil until it is a hold
 	votes    quorum.Set
@@ -203,7 +204,7 @@ func (l *ledger) claimOf(now time.Time, key, owner string, r *request) *claim {
 	if !r.acquires || !r.names(owner) || taken || len(l.claims) >= maxKeys {
 		return nil
 	}
-	c := &claim{Hold: Hold{Key: node.NameOfKey(key), Client: r.client, Foreign: !r.library}, owner: owner, created: now}
+	c := &claim{Hold: Hold{Key: node.NameOfKey(key), Client: r.client, Foreign: !r.library}, stored: key, owner: owner, created: now}
 	l.claims[key] = append(l.claims[key], c)
 	return c
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
@@ -51,6 +52,16 @@ func TestLateReleaseIsNoTakeover(t *testing.T) {
 	s.result(5, 8, "k", "a", "reserved", 0, 1, 2)
 	if a, b := s.recent[0], s.recent[1]; !a.TakenOver.IsZero() || a.Released != at(5) || b.ended() || a.kind.Typical != 4*time.Millisecond {
 		t.Errorf("got %+v and %+v", a.Hold, b.Hold)
+	}
+}
+
+func TestAnotherSlotIsNoSuccessor(t *testing.T) {
+	s := newScene()
+	s.result(0, 1, node.SlotKey("s", 0), "a", "a", 0, 1, 2)
+	s.result(2100, 2101, node.SlotKey("s", 0), "b", "b", 0, 1, 2)
+	s.result(2200, 2201, node.SlotKey("s", 1), "c", "c", 0, 1, 2)
+	if got := (&Tap{ledger: s.ledger}).Successors(s.recent[0].snapshot()); len(got) != 1 || got[0].Client != s.clients["b"] {
+		t.Errorf("got %+v", got)
 	}
 }
 

@@ -166,7 +166,7 @@ func (t *Tap) Successors(h Hold) (holds []Hold) {
 		if takenOver.IsZero() || c.From.Before(takenOver) {
 			break
 		}
-		if c.Key == h.Key {
+		if c.stored == h.claim.stored {
 			holds = append(holds, c.snapshot())
 		}
 	}

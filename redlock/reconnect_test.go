@@ -117,6 +117,31 @@ func TestCandidateOutlivesTheDialThatItRaces(t *testing.T) {
 	})
 }
 
+// Nor does it take a holder's last chance with it, even if that begins while an earlier candidate is
+// given time to finish.
+func TestLastChanceOutlivesTheDialThatItRaces(t *testing.T) {
+	const ms, s = time.Millisecond, time.Second
+	for _, c := range []struct{ ttl, dialLimit, rtt, outage time.Duration }{
+		{2 * s, 500 * ms, 100 * ms, 200 * ms},
+		{3 * s, s, 100 * ms, 800 * ms},
+		{5 * s, s, 100 * ms, 2 * s},
+	} {
+		inPhases(t, 20, c.ttl/3, func(t *testing.T, phase time.Duration) {
+			network := &memory.Network{ConnectLimit: c.dialLimit}
+			network.SetRTT(c.rtt)
+			lease := mustLock(t, startNodes(t, 1).across(t, network, redlock.Config{TTL: c.ttl}), "k")
+			time.Sleep(c.ttl/3 + phase)
+			network.Reset()
+			network.Begin(memory.DeadPath)
+			time.Sleep(c.outage)
+			network.Heal()
+			if time.Sleep(c.ttl); lease.Err() != nil {
+				t.Errorf("%v, phase %v: %v", c, phase, lease.Err())
+			}
+		})
+	}
+}
+
 // A candidate that answers becomes the connection, so a dead connection costs one dial.
 func TestCandidateBecomesTheConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -81,7 +81,7 @@ func TestChaosGoTest(t *testing.T) {
 func TestChaosGoTestWithShortWork(t *testing.T) {
 	t.Parallel()
 	line := fromManual(t, `(?m)^(redlock chaos \S+ -- go test .*)$`)[0]
-	startChaos(t, manualsTest(t, "time.Sleep(200 * time.Millisecond)"), line).wantExit(exitUnknown, "Make it take longer than 2s")
+	startChaos(t, manualsTest(t, "time.Sleep(200 * time.Millisecond)"), line).wantExit(exitUnknown, "Make it take longer than")
 }
 
 // The CI steps use real Redis or none, pass on a correct service, and upload the report.

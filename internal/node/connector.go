@@ -249,8 +249,8 @@ type rival struct {
 
 // race enters state silent. It opens one candidate after another until one answers, and then calls won.
 //
-// The returned function ends the race and enters state ready. If a candidate is in progress, it first
-// waits up to patience for a winner. Its caller owns the winner, whose Conn is nil if there is none.
+// The returned function ends the race and enters state ready. It first lets a candidate in progress
+// reach the age of patience. Its caller owns the winner, whose Conn is nil if no candidate has answered.
 func (c *connector) race(r rival, won func()) (end func(patience time.Duration) (winner dialed)) {
 	c.enter(silent)
 	ctx, stop := context.WithCancel(c.node.ctx)
@@ -258,6 +258,7 @@ func (c *connector) race(r rival, won func()) (end func(patience time.Duration) 
 	// A user's Dialer may ignore its context, so only Close waits for the candidates.
 	var mu sync.Mutex // makes stopping the race and delivering its winner exclusive
 	var inProgress atomic.Int32
+	var newest atomic.Int64 // monotonic time at which the last candidate began
 	try := func(ctx context.Context, limit time.Duration) {
 		defer inProgress.Add(-1)
 		candidate, ok := c.tryCandidate(ctx, limit, r)
@@ -278,6 +279,7 @@ func (c *connector) race(r rival, won func()) (end func(patience time.Duration) 
 		}
 		for err := c.awaitTurn(ctx); err == nil; {
 			attempt, abandon := context.WithCancel(ctx)
+			newest.Store(int64(clock.Now().Mono()))
 			inProgress.Add(1)
 			limit := c.begin()
 			c.node.cfg.Background.Go(func() { try(attempt, limit) })
@@ -287,9 +289,13 @@ func (c *connector) race(r rival, won func()) (end func(patience time.Duration) 
 		}
 	})
 	return func(patience time.Duration) (winner dialed) {
-		if patience > 0 && inProgress.Load() > 0 {
+		for range lastChances { // One may begin during the wait for the candidate before it.
+			left := time.Duration(newest.Load()) + patience - clock.Now().Mono()
+			if left <= 0 || inProgress.Load() == 0 {
+				break
+			}
 			select {
-			case <-time.After(patience):
+			case <-time.After(left):
 			case <-ctx.Done():
 			}
 		}

@@ -123,6 +123,9 @@ func (h history) nextDial(s situation) time.Duration {
 	return due
 }
 
+// lastChances is the most attempts that [situation.lastChance] grants a holder.
+const lastChances = 3
+
 // lastChance returns the first time after the given one at which the waiting holder needs an attempt,
 // however costly. A holder has two such chances. They come as late as possible, so that they follow
 // any outage that the lease should survive, and assume that the path is as fast as it has ever been. If
@@ -130,7 +133,7 @@ func (h history) nextDial(s situation) time.Duration {
 func (s situation) lastChance(after time.Duration) time.Duration {
 	fastest := reconnectTrips * s.trip
 	first, second := 2*s.unit+fastest, s.unit/2+fastest
-	for _, lead := range [...]time.Duration{max(first, s.unit/2+s.reconnect), first, second} {
+	for _, lead := range [lastChances]time.Duration{max(first, s.unit/2+s.reconnect), first, second} {
 		if chance := s.deadline - lead; s.deadline != 0 && chance > after {
 			return chance
 		}

@@ -63,9 +63,10 @@ type Hit struct {
 	Process int               `json:"process,omitempty"`
 	Effect  Effect            `json:"effect"`
 
-	ttl       time.Duration
-	outlasted bool          // see strike
-	takenOver time.Duration // when another client acquired the key, or 0
+	ttl        time.Duration
+	outlasted  bool          // see strike
+	takenOver  time.Duration // when another client acquired the key, or 0
+	untilRival time.Duration // how long after the start of the hold that was
 }
 
 func (c *commandRun) report(interrupted bool) (*Report, error) {
@@ -119,7 +120,7 @@ func (c *commandRun) hits(kinds []tap.Kind) (hits []Hit) {
 			hit.Process = s.process.Pid
 		}
 		if !h.TakenOver.IsZero() {
-			hit.takenOver = h.TakenOver.Sub(c.start)
+			hit.takenOver, hit.untilRival = h.TakenOver.Sub(c.start), h.TakenOver.Sub(h.From)
 		}
 		hits = append(hits, hit)
 	}

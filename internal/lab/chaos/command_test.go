@@ -156,6 +156,10 @@ func TestOutlastsLease(t *testing.T) {
 			t.Errorf("%s: got %v", name, got)
 		}
 	}
+	cut := tap.Hold{TTL: 2 * s, From: moment(0), TakenOver: moment(8 * s)}
+	if rival := (tap.Hold{From: moment(8 * s), Renewed: moment(11 * s)}); outlastsLease(cut, []tap.Hold{rival}, 3*s) {
+		t.Error("a cut counts although the work ended 5 s before the takeover")
+	}
 }
 
 // Work that is too short for a cut neither earns a pass nor prevents one, and is reported as untested.

@@ -148,8 +148,8 @@ func (h Hit) explain() string {
 	key := quote(h.Key)
 	switch h.Effect {
 	case ShortWork:
-		return fmt.Sprintf("work on %s ends before its lease can expire, so a cut cannot make it overlap. Make it take longer than %s for this test, "+
-			"or run the instances as separate processes under paused-holder.", quote(h.Kind), report.Short(h.ttl.Round(100*time.Millisecond)))
+		return fmt.Sprintf("work on %s ends before a rival can take over, so a cut cannot make it overlap. Make it take longer than %s for this test, "+
+			"or run the instances as separate processes under paused-holder.", quote(h.Kind), report.Short(h.untilRival.Round(100*time.Millisecond)))
 	case NoRival:
 		text := fmt.Sprintf("no other client acquired %s after its holder's lease had expired. Run at least two instances that compete for the same keys.", key)
 		if h.Fault != testbed.Cut {
@@ -180,7 +180,7 @@ func (e *evidence) caveat() (text string) {
 		}
 	}
 	if len(tooShort) > 0 {
-		text += fmt.Sprintf(" Work on %s went untested, because it ends before its lease can expire. "+
+		text += fmt.Sprintf(" Work on %s went untested, because it ends before a rival can take over. "+
 			"Make it outlast the lease, or run the instances as separate processes under paused-holder.", kindNames(tooShort))
 	}
 	if len(brief) > 0 {

@@ -139,7 +139,7 @@ const (
 	NotExpired Effect = "not-expired" // the fault ended before the lease expired
 	CutShort   Effect = "cut-short"   // the command or the run ended before the holder could react
 	NoRival    Effect = "no-rival"    // the lease expired, but no other client acquired the key
-	ShortWork  Effect = "short-work"  // a cut led to a takeover, but such work ends before its lease can expire
+	ShortWork  Effect = "short-work"  // a cut led to a takeover, but such work ends before then
 )
 
 // reactionTime is how long a command must outlive a fault for its victim to count as having run again.
@@ -184,7 +184,7 @@ func (s *strike) effect(h tap.Hold, stopped, exited time.Time) Effect {
 // holds that are cut have no length, and those at the end of a run are often canceled.
 func outlastsLease(h tap.Hold, successors []tap.Hold, typical time.Duration) bool {
 	untilRival := h.TakenOver.Sub(h.From)
-	lease := min(h.TTL, untilRival) // For this library's locks, the TTL is only an upper bound.
-	isLong := func(other tap.Hold) bool { return other.Renewed.Sub(other.From) > lease }
-	return typical == 0 || typical > untilRival || isLong(h) || len(successors) > 0 && isLong(successors[0])
+	renewedFor := func(other tap.Hold) time.Duration { return other.Renewed.Sub(other.From) }
+	return typical == 0 || typical > untilRival || renewedFor(h) > h.TTL ||
+		len(successors) > 0 && renewedFor(successors[0]) > untilRival
 }

@@ -145,6 +145,11 @@ func (p *participant) accept(a answer) bool {
 	if a.sequence < p.answered {
 		return false
 	}
+	// After a long gap, the other participants' heartbeats may have expired. That is an outage even if
+	// this heartbeat was sent before the locker noticed it.
+	if time.Since(p.answeredAt) > p.heartbeatTTL()-2*p.heartbeatInterval() {
+		p.healthySince = time.Time{}
+	}
 	p.answered, p.answeredAt = a.sequence, time.Now()
 	return true
 }

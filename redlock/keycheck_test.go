@@ -302,6 +302,22 @@ func TestCloseAfterOneLock(t *testing.T) {
 	}
 }
 
+// On a distant node, a call has no time to wait behind another request. The comparison must not be one.
+func TestComparisonDelaysNoCallOnADistantNode(t *testing.T) {
+	const rtt = 300 * time.Millisecond
+	inPhases(t, 40, 10*rtt, func(t *testing.T, pause time.Duration) {
+		l, _ := startNodes(t, 1).process(t, redlock.Config{}, rtt/2)
+		for _, key := range []string{"first", "second"} {
+			if lease, err := l.TryLock(t.Context(), key); err != nil {
+				t.Errorf("with a pause of %v: %v", pause, err)
+			} else {
+				mustUnlock(t, lease)
+			}
+			time.Sleep(pause)
+		}
+	})
+}
+
 // setPrefix is a hook that prefixes the key of SET.
 type setPrefix struct{}
 

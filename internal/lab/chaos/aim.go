@@ -25,11 +25,20 @@ type search struct {
 	fault    testbed.FaultKind
 	began    time.Time
 	patience time.Duration  // how long to wait for the kind that has had the fewest faults
-	kindHits map[string]int // earlier faults, by pattern
+	kindHits map[string]int // the weights of earlier faults, by pattern
 	keyHits  map[string]int
 	spared   map[*tap.Client]time.Time // until when to skip a client that could not be hit
 
 	awaitingSince time.Time // see awaitsBlocking
+}
+
+// weight returns how much of its kind's turn a fault uses up. On a busy machine, a signal can reach a
+// brief hold just before or after the work that matters, so such a kind gets three faults per turn.
+func (s *strike) weight() int {
+	if s.brief && s.process != nil {
+		return 1
+	}
+	return 3
 }
 
 // target is a hold, and the time in which a fault can hit its work.
@@ -60,7 +69,7 @@ func (s *search) next(now time.Time, kinds []tap.Kind) (best target, found bool)
 	return best, found
 }
 
-// turn returns the highest number of past faults that a kind may have and still be targeted now. Kinds
+// turn returns the highest weight of past faults that a kind may have and still be targeted now. Kinds
 // take turns, so that a key that is always held, such as a leader's, does not attract every fault.
 func (s *search) turn(now time.Time, kinds []tap.Kind) int {
 	turn := int(^uint(0) >> 1)

@@ -67,6 +67,20 @@ func TestKindsTakeTurns(t *testing.T) {
 	}
 }
 
+// One pause can miss the middle of a brief hold, so it does not end its kind's turn.
+func TestBriefHoldsGetSeveralPauses(t *testing.T) {
+	long, brief := strike{process: &os.Process{}}, strike{process: &os.Process{}, brief: true}
+	now := moment(time.Second)
+	kinds := []tap.Kind{
+		{Pattern: "leader", Selected: true, Last: now, Open: []tap.Hold{{Key: "leader", Kind: "leader", From: moment(0), Until: moment(time.Hour)}}},
+		{Pattern: "orders/*", Selected: true, Last: now},
+	}
+	s := search{began: now, patience: kindPatience, kindHits: map[string]int{"leader": long.weight(), "orders/*": 2 * brief.weight()}}
+	if got, found := s.next(now, kinds); found {
+		t.Errorf("after two pauses of orders: got %s", got.Key)
+	}
+}
+
 // Another library's key may outlive its work, so a fault needs a sign that the work continues.
 func TestKeysLeftToExpireAreSpared(t *testing.T) {
 	now := moment(time.Second)

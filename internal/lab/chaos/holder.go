@@ -72,7 +72,7 @@ func (c *commandRun) newSearch(fault testbed.FaultKind, patience time.Duration) 
 	for _, earlier := range c.strikes {
 		h := c.tap.Follow(earlier.hold)
 		if missed := !h.Released.IsZero() && h.Released.Before(earlier.ended); !missed {
-			s.kindHits[h.Kind]++
+			s.kindHits[h.Kind] += earlier.weight()
 			s.keyHits[h.Key]++
 		}
 	}
@@ -87,7 +87,7 @@ func (c *commandRun) tryStrike(s *search, fault testbed.Fault) (_ *strike, wait 
 	if !found {
 		return nil, workStart
 	}
-	hit := &strike{run: c, fault: fault, hold: t.Hold}
+	hit := &strike{run: c, fault: fault, hold: t.Hold, brief: t.brief}
 	if fault.Kind != testbed.Cut {
 		// The first lookup may take longer than the hold, but the next one is cached.
 		hit.process = c.processOf(t.Client)

@@ -21,6 +21,7 @@ type strike struct {
 	fault   testbed.Fault
 	hold    tap.Hold
 	process *os.Process // nil for a cut, which needs none
+	brief   bool        // see [target]
 	began   time.Time
 
 	// These fields are guarded by run.mu.

@@ -305,15 +305,38 @@ func TestCloseAfterOneLock(t *testing.T) {
 // On a distant node, a call has no time to wait behind another request. The comparison must not be one.
 func TestComparisonDelaysNoCallOnADistantNode(t *testing.T) {
 	const rtt = 300 * time.Millisecond
-	inPhases(t, 40, 10*rtt, func(t *testing.T, pause time.Duration) {
-		l, _ := startNodes(t, 1).process(t, redlock.Config{}, rtt/2)
-		for _, key := range []string{"first", "second"} {
-			if lease, err := l.TryLock(t.Context(), key); err != nil {
-				t.Errorf("with a pause of %v: %v", pause, err)
-			} else {
-				mustUnlock(t, lease)
+	for _, mode := range []redlock.Mode{redlock.Fenced, redlock.Plain} {
+		inPhases(t, 40, 10*rtt, func(t *testing.T, pause time.Duration) {
+			l, _ := startNodes(t, 1).process(t, redlock.Config{Mode: mode}, rtt/2)
+			for _, key := range []string{"first", "second"} {
+				// In Plain mode, the first call's timeout also has to cover the handshake with Redis.
+				if lease, err := l.TryLock(t.Context(), key); err == nil {
+					mustUnlock(t, lease)
+				} else if mode != redlock.Plain || key != "first" {
+					t.Errorf("%v, with a pause of %v: %v", mode, pause, err)
+				}
+				time.Sleep(pause)
 			}
-			time.Sleep(pause)
+		})
+	}
+}
+
+// A call that sends nothing leaves the comparison to the next one.
+func TestKeysAreComparedAfterACanceledCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		servers := testutil.Start(t, "a")
+		testutil.Must(t, testutil.Locker(t, redlock.Config{}, servers.Options("a")...).Init(t.Context()))
+		o := servers.Options("a")[0]
+		o.OnConnect = func(ctx context.Context, c *redis.Conn) error { return c.Select(ctx, 3).Err() }
+		var log logBook
+		l := testutil.Locker(t, redlock.Config{Logger: log.logger()}, o)
+		canceled, cancel := context.WithCancel(t.Context())
+		cancel()
+		_, _ = l.TryLock(canceled, "k")
+		time.Sleep(11 * time.Second)
+		mustUnlock(t, mustLock(t, l, "k"))
+		if time.Sleep(time.Second); !strings.Contains(log.String(), otherKeys) {
+			t.Errorf("got the log %q", log.String())
 		}
 	})
 }

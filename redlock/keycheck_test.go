@@ -312,7 +312,9 @@ func TestComparisonDelaysNoCallOnADistantNode(t *testing.T) {
 				// In Plain mode, the first call's timeout also has to cover the handshake with Redis.
 				if lease, err := l.TryLock(t.Context(), key); err == nil {
 					mustUnlock(t, lease)
-				} else if mode != redlock.Plain || key != "first" {
+				} else if mode == redlock.Plain && key == "first" {
+					time.Sleep(2 * rtt) // Its grant is answered and undone.
+				} else {
 					t.Errorf("%v, with a pause of %v: %v", mode, pause, err)
 				}
 				time.Sleep(pause)

@@ -131,7 +131,11 @@ func (c *connector) promptly() time.Duration {
 
 // awaitTurn blocks until the next attempt is due or ctx is done.
 func (c *connector) awaitTurn(ctx context.Context) error {
-	for wait, changed := c.untilDue(); wait > 0 && ctx.Err() == nil; wait, changed = c.untilDue() {
+	for ctx.Err() == nil { // Checked first, because untilDue scans the queue, and most races end at once.
+		wait, changed := c.untilDue()
+		if wait <= 0 {
+			break
+		}
 		select {
 		case <-time.After(min(wait, c.unit()/2)): // A new holder may end the wait early.
 		case <-changed:

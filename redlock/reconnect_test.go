@@ -69,24 +69,32 @@ func TestFirstLockAfterDroppedPackets(t *testing.T) {
 	t.Log("the slowest took", slowest)
 }
 
+// tryLockAfterCheck drops all packets while outage runs. It then expects Check to succeed, and TryLock
+// soon after it.
+func tryLockAfterCheck(t *testing.T, rtt time.Duration, outage func(*memory.Network)) {
+	network := &memory.Network{ConnectLimit: redlock.DefaultNodeTimeout}
+	network.SetRTT(rtt)
+	l := startNodes(t, 1).across(t, network, redlock.Config{})
+	mustUnlock(t, mustLock(t, l, "warm up"))
+	time.Sleep(time.Second)
+	network.Begin(memory.DeadPath)
+	_, _ = l.TryLock(t.Context(), "k")
+	_, _ = l.Check(t.Context())
+	began := time.Now()
+	outage(network)
+	lasted := time.Since(began)
+	network.Heal()
+	must(l.Check(t.Context()))
+	time.Sleep(300 * time.Millisecond)
+	if _, err := l.TryLock(t.Context(), "k"); err != nil {
+		t.Errorf("after an outage of %v: %v", lasted, err)
+	}
+}
+
 // Once Check has succeeded, TryLock does not wait for the next scheduled attempt to connect.
 func TestTryLockWorksSoonAfterCheckSucceeds(t *testing.T) {
 	inPhases(t, 20, 3*time.Second, func(t *testing.T, phase time.Duration) {
-		network := &memory.Network{ConnectLimit: redlock.DefaultNodeTimeout}
-		network.SetRTT(time.Millisecond)
-		l := startNodes(t, 1).across(t, network, redlock.Config{})
-		mustUnlock(t, mustLock(t, l, "warm up"))
-		time.Sleep(time.Second)
-		network.Begin(memory.DeadPath)
-		_, _ = l.TryLock(t.Context(), "k")
-		_, _ = l.Check(t.Context())
-		time.Sleep(time.Minute + phase)
-		network.Heal()
-		must(l.Check(t.Context()))
-		time.Sleep(300 * time.Millisecond)
-		if _, err := l.TryLock(t.Context(), "k"); err != nil {
-			t.Errorf("phase %v: %v", phase, err)
-		}
+		tryLockAfterCheck(t, time.Millisecond, func(*memory.Network) { time.Sleep(time.Minute + phase) })
 	})
 }
 
@@ -95,25 +103,13 @@ func TestTryLockWorksSoonAfterCheckSucceeds(t *testing.T) {
 func TestCandidateOutlivesTheDialThatItRaces(t *testing.T) {
 	const limit, rtt = redlock.DefaultNodeTimeout, 10 * time.Millisecond
 	inPhases(t, 20, 10*rtt, func(t *testing.T, phase time.Duration) {
-		network := &memory.Network{ConnectLimit: limit}
-		network.SetRTT(rtt)
-		l := startNodes(t, 1).across(t, network, redlock.Config{})
-		mustUnlock(t, mustLock(t, l, "warm up"))
-		time.Sleep(time.Second)
-		network.Begin(memory.DeadPath)
-		_, _ = l.TryLock(t.Context(), "k")
-		_, _ = l.Check(t.Context())
-		time.Sleep(time.Minute)
-		for before := network.Dials(); network.Dials() == before; {
-			time.Sleep(time.Millisecond)
-		}
-		time.Sleep(limit - 10*rtt + phase)
-		network.Heal()
-		must(l.Check(t.Context()))
-		time.Sleep(300 * time.Millisecond)
-		if _, err := l.TryLock(t.Context(), "k"); err != nil {
-			t.Errorf("phase %v: %v", phase, err)
-		}
+		tryLockAfterCheck(t, rtt, func(network *memory.Network) {
+			time.Sleep(time.Minute)
+			for before := network.Dials(); network.Dials() == before; {
+				time.Sleep(time.Millisecond)
+			}
+			time.Sleep(limit - 10*rtt + phase)
+		})
 	})
 }
 

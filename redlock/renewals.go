@@ -7,10 +7,9 @@ import (
 	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
-// maxRenewalRate is the number of renewals per second above which a Locker renews its leases less
-// often. Frequent renewals help leases through an outage, but without a limit they could leave
-// neither the process nor the nodes time for anything else. At this rate, they take about a sixth of
-// a core in the process, and an eighth on each node.
+// maxRenewalRate is the number of renewals per second, before jitter, above which a Locker renews its
+// leases less often. Frequent renewals help leases through an outage, but without a limit they could
+// take up all of the process's time. At this rate, they take about a fifth of a core with three nodes.
 const maxRenewalRate = 12_000
 
 // renewalLoad is the number of renewals per hour that a Locker's leases need at the usual interval.
@@ -19,7 +18,7 @@ type renewalLoad struct {
 	logged  atomic.Bool // whether the warning about maxRenewalRate has been logged
 }
 
-// paceRenewals adds the lease to the Locker's renewal load, and lengthens its interval as far as
+// paceRenewals adds the lease to the Locker's renewal load, and lengthens its interval as much as
 // maxRenewalRate requires. It runs at each tick and renewal, so a short lease costs nothing. mu must
 // be held.
 func (a *attempt) paceRenewals() {
@@ -28,11 +27,10 @@ func (a *attempt) paceRenewals() {
 	}
 	l := a.locker
 	perHour := a.setRenewalLoad(int64(time.Hour / protocol.RenewalInterval(a.machine.TTL)))
-	excess := float64(perHour) / time.Hour.Seconds() / maxRenewalRate
-	a.machine.StretchRenewals(excess)
-	if excess > 1 && !l.renewals.logged.Swap(true) {
-		l.cfg.Logger.Warn("redlock: too many leases to renew ten times per TTL, so they may not survive an outage of half the TTL; lengthen the TTL",
-			"ttl", a.machine.TTL, "max_renewals_per_second", maxRenewalRate)
+	factor := float64(perHour) / time.Hour.Seconds() / maxRenewalRate
+	a.machine.StretchRenewals(factor)
+	if factor > 1 && !l.renewals.logged.Swap(true) {
+		l.cfg.Logger.Warn("redlock: too many leases to renew ten times per TTL, so they may not survive an outage of half the TTL; lengthen the TTL")
 	}
 }
 

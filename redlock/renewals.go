@@ -9,8 +9,8 @@ import (
 
 // maxRenewalRate is the number of renewals per second, before jitter, above which a Locker renews its
 // leases less often. Frequent renewals help leases through an outage, but without a limit they could
-// take up all of the process's time. At this rate, they take about a fifth of a core with three nodes.
-const maxRenewalRate = 12_000
+// take up all of the process's time. At this rate, they take about a sixth of a core with three nodes.
+const maxRenewalRate = 10_000
 
 // renewalLoad is the number of renewals per hour that a Locker's leases need at the usual interval.
 type renewalLoad struct {

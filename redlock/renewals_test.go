@@ -39,7 +39,7 @@ func TestRenewalsLeaveRoomForNewLocks(t *testing.T) {
 	})
 }
 
-// A Locker renews its leases ten times per TTL up to 12,000 renewals per second. Beyond that, it renews
+// A Locker renews its leases ten times per TTL up to 10,000 renewals per second. Beyond that, it renews
 // less often, but at least three times per TTL. It speeds up again when the leases end.
 func TestRenewalRateIsLimited(t *testing.T) {
 	const ttl = time.Second
@@ -47,8 +47,8 @@ func TestRenewalRateIsLimited(t *testing.T) {
 		leases  int
 		perTTL  float64 // renewals per lease, before the jitter adds up to a third
 		warning int
-	}{{1200, 10, 0}, {2400, 5, 1}, {6000, 3, 1}} {
-		if testing.Short() && c.leases != 2400 {
+	}{{1000, 10, 0}, {2000, 5, 1}, {5000, 3, 1}} {
+		if testing.Short() && c.leases != 2000 {
 			continue
 		}
 		synctest.Test(t, func(t *testing.T) {

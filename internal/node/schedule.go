@@ -107,8 +107,9 @@ func (h history) nextDial(s situation) time.Duration {
 			due = after(failing, 16, 32)
 		}
 	case unconfirmed:
-		if s.deadline == 0 { // Look with every probe for as long as a failover takes, and then back off.
-			due = h.attempt + min(max(failing-16*s.unit, 0), 16*s.unit)
+		// Look with every probe for as long as a failover takes, and then rarely.
+		if s.deadline == 0 && failing > 14*s.unit {
+			due = h.attempt + 16*s.unit
 		}
 	}
 	due = min(due, max(earliest, s.lastChance(h.attempt)))

@@ -114,6 +114,7 @@ func (c *connector) situation(now clock.Instant) situation {
 	return situation{
 		state: c.state, unit: c.unit(), opening: c.usualOpening(), deadline: deadline,
 		trip: time.Duration(c.node.clock.minRTT.Load()), reconnect: c.opening + reconnectTrips*c.node.RTT(),
+		ttl: min(time.Duration(c.node.queue.longestTTL.Load()), c.node.cfg.MaxWait), // A job's key can last for days.
 	}
 }
 

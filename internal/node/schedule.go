@@ -75,6 +75,8 @@ type situation struct {
 	trip time.Duration
 	// reconnect is how long reconnecting would take, judging by the last dial and the last reply.
 	reconnect time.Duration
+	// ttl is the longest TTL that has been requested from the node.
+	ttl time.Duration
 	// deadline is when the first holder that waits for the node stops waiting, or 0 if none does.
 	deadline time.Duration
 }
@@ -107,8 +109,9 @@ func (h history) nextDial(s situation) time.Duration {
 			due = after(failing, 16, 32)
 		}
 	case unconfirmed:
-		// Look with every probe for as long as a failover takes, and then rarely.
-		if s.deadline == 0 && failing > 14*s.unit {
+		// Look with every probe for as long as a failover takes, and then rarely. A user who has raised the
+		// TTL may have done so because failovers are slow.
+		if s.deadline == 0 && failing > max(14*s.unit, s.ttl*7/10) {
 			due = h.attempt + 16*s.unit
 		}
 	}

@@ -19,6 +19,7 @@ import (
 //	opening TIME   the last successful dial took TIME
 //	trip TIME      the shortest round trip is TIME
 //	reconnect TIME reconnecting would take TIME, judging by the last dial and reply
+//	ttl TIME       the longest TTL is TIME
 //	unit TIME      the node timeout is TIME
 func TestSchedule(t *testing.T) {
 	results := map[string]result{"answered": answered, "broken": broken, "waited": waited, "stalled": stalled, "unconfirmed": unconfirmed}
@@ -52,6 +53,8 @@ func TestSchedule(t *testing.T) {
 				s.reconnect = d
 			case name == "opening":
 				s.opening = d
+			case name == "ttl":
+				s.ttl = d
 			case name == "unit":
 				s.unit = d
 			default:

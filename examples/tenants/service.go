@@ -99,7 +99,9 @@ func (s *service) handleOrder(w http.ResponseWriter, r *http.Request) {
 
 // order records an order if this instance owns the tenant.
 func (s *service) order(ctx context.Context, tenant string) (answer string, err error) {
+	owned := false
 	err = s.spreader.Do(ctx, tenant, func(ctx context.Context) error {
+		owned = true
 		j, isOpen := s.journals.Load(tenant)
 		if !isOpen { // serve is still starting up, or has failed
 			return errNoOwner
@@ -108,6 +110,9 @@ func (s *service) order(ctx context.Context, tenant string) (answer string, err 
 		answer = fmt.Sprintln(number)
 		return err
 	})
+	if !owned && ctx.Err() != nil { // the request timed out before its owner was found
+		return "", fmt.Errorf("%w: %v", errNoOwner, err)
+	}
 	return answer, err
 }
 

@@ -64,6 +64,26 @@ func TestOrdersFollowTheOwner(t *testing.T) {
 	})
 }
 
+// A request that times out while the owner is being looked up has recorded nothing, so the client is
+// told to retry.
+func TestTimeoutDuringALookup(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 3)
+		s, err := newService(nodes.Locker(redlock.Config{Name: "a"}), database{}, 0)
+		must(t, err)
+		nodes.Slow(10*time.Millisecond, 0, 1, 2)
+		for timeout := time.Duration(0); timeout < 200*time.Millisecond; timeout += time.Millisecond {
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
+			w := httptest.NewRecorder()
+			s.routes().ServeHTTP(w, httptest.NewRequestWithContext(ctx, "POST", "http://a/tenants/ada/orders", nil))
+			cancel()
+			if w.Code != http.StatusServiceUnavailable {
+				t.Fatalf("timeout %v: got %d %q, want 503", timeout, w.Code, w.Body)
+			}
+		}
+	})
+}
+
 func must(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {

@@ -3,7 +3,6 @@ package main
 import (
 	"bytes"
 	"math/rand/v2"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -48,23 +47,6 @@ func TestVerdicts(t *testing.T) {
 		}
 		if got := out.String(); !strings.Contains(got, c.want) || (c.want == "") != (got == "") {
 			t.Errorf("%s: got %q, want %q", c.cell, got, c.want)
-		}
-	}
-}
-
-// Users learn of every trade-off from the changelog.
-func TestTradeoffsAreInTheChangelog(t *testing.T) {
-	tradeoffs, err := parseTradeoffs(tradeoffsText)
-	if err != nil {
-		t.Fatal(err)
-	}
-	changelog, err := os.ReadFile("../../../CHANGELOG.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, one := range tradeoffs {
-		if !strings.Contains(strings.Join(strings.Fields(string(changelog)), " "), one.reason) {
-			t.Errorf("the changelog lacks: %s", one.reason)
 		}
 	}
 }

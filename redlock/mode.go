@@ -1,0 +1,80 @@
+package redlock
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+)
+
+// A Mode selects the protocol that a [Locker] uses to acquire locks. Lockers in different modes
+// respect each other's locks, but a key has only the guarantees of [Plain] while any client locks it
+// in that mode.
+//
+// As text, a Mode is "fenced" or "plain", so it can come from a configuration file or a flag:
+//
+//	flag.TextVar(&cfg.Mode, "lock-mode", redlock.Fenced, "fenced or plain")
+type Mode uint8
+
+const (
+	// Fenced is the default mode, for servers that you can prepare. Every lease has a fencing token.
+	// If a node is new or may have lost locks, it refuses new ones until its restart wait is over
+	// (see [Config.MaxTTL]).
+	Fenced Mode = iota
+	// Plain is the original Redlock algorithm, for servers that you cannot prepare. It stores only
+	// the owner, with SET NX PX, and locks at once on a new server, on a cache, and as a user without
+	// access to channels.
+	//
+	// A node that loses a lock in a restart, a failover or an eviction can grant the same key twice.
+	// To make a restart safe, keep the node stopped for 1.2 times the longest TTL.
+	//
+	// Plain does not support fencing tokens, multi-key locks, semaphores, readers, elections,
+	// tickets, Spread or [Config.Replicas]. Waiting processes poll every 5 to 250 ms.
+	Plain
+)
+
+// String returns "fenced" or "plain", or "Mode(N)" if m is invalid.
+func (m Mode) String() string {
+	switch m {
+	case Fenced:
+		return "fenced"
+	case Plain:
+		return "plain"
+	}
+	return fmt.Sprintf("Mode(%d)", m)
+}
+
+// MarshalText implements [encoding.TextMarshaler]. It returns an error if m is invalid.
+func (m Mode) MarshalText() ([]byte, error) {
+	if m > Plain {
+		return nil, fmt.Errorf("redlock: unknown Mode %d", m)
+	}
+	return []byte(m.String()), nil
+}
+
+// UnmarshalText implements [encoding.TextUnmarshaler]. It accepts a mode's name or number, and
+// ignores case and surrounding white space. Empty text selects the default, [Fenced]. After an
+// error, m is unchanged.
+func (m *Mode) UnmarshalText(text []byte) error {
+	switch strings.ToLower(strings.TrimSpace(string(text))) {
+	case "fenced", "0", "":
+		*m = Fenced
+	case "plain", "1":
+		*m = Plain
+	default:
+		return fmt.Errorf(`redlock: unknown mode %q: use "fenced" or "plain"`, text)
+	}
+	return nil
+}
+
+// UnmarshalJSON implements [json.Unmarshaler]. It accepts the same strings as [Mode.UnmarshalText],
+// and also the JSON numbers that programs built with earlier releases have stored.
+func (m *Mode) UnmarshalJSON(data []byte) error {
+	if string(data) == "null" {
+		return nil
+	}
+	var text string
+	if json.Unmarshal(data, &text) != nil {
+		text = string(data)
+	}
+	return m.UnmarshalText([]byte(text))
+}

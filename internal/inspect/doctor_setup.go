@@ -53,7 +53,7 @@ func (found *findings) checkSetups(setups []sentinel.Setup, servers []sentinel.S
 			"run doctor once as an admin, or as a user with "+sentinel.SetupACL)
 	case slices.ContainsFunc(unread, isUnknownCommand):
 		found.add("promotion", Note, "a server has renamed or disabled CONFIG, ACL, CLIENT or COMMAND, so doctor cannot check all the permissions and passwords that a failover needs", "",
-			"compare the users, masteruser and masterauth on every server with docs/deploy/sentinel.md")
+			"check that redis.conf has the same user, masteruser and masterauth lines on every server")
 	}
 }
 

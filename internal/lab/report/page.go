@@ -15,8 +15,9 @@ import (
 type Page struct {
 	Title    string
 	Verdict  Verdict
+	Headline []string // the result, on a page without a verdict
+	Warnings []string // anything alarming, shown directly below the result
 	Lead     []string // paragraphs that say what was tested
-	Warnings []string // caveats about the rest of the page
 	Blocks   []Block
 	Footer   []string
 }
@@ -31,10 +32,15 @@ type Verdict struct {
 type Block struct {
 	Heading string
 	Text    string
+	Code    string // a command for the reader to copy
+	Link    Link
 	Chart   Plot
 	Table   *Table
 	Log     []LogLine
 }
+
+// Link leads to another file. The zero value is omitted.
+type Link struct{ Text, URL string }
 
 // LogLine is a line of a program's output, or an event between such lines.
 type LogLine struct {
@@ -58,9 +64,18 @@ func folds(log []LogLine) (runs [][]LogLine) {
 
 // Table is a table with a header row. The first column is text and the others are numbers.
 type Table struct {
-	Head []string
-	Rows [][]string
-	Tail bool // the last column is text too
+	Head  []string
+	Rows  [][]string
+	Tail  bool     // the last column is text too
+	Links []string // the URL that the first cell of each row leads to, if any
+}
+
+// LinkAt returns the URL that a cell leads to, or "".
+func (t *Table) LinkAt(row, column int) string {
+	if column > 0 || row >= len(t.Links) {
+		return ""
+	}
+	return t.Links[row]
 }
 
 // IsText reports whether column i is text.
@@ -73,11 +88,12 @@ var (
 	pageStyle string
 
 	pageTemplate = template.Must(template.New("page").Funcs(template.FuncMap{
-		"upper": strings.NewReplacer("pass", "PASS", "fail", "FAIL", "unknown", "INCONCLUSIVE").Replace,
-		"folds": folds,
-		"style": func() template.CSS { return template.CSS(pageStyle) },
-		"draw":  func(p Plot) *drawing { return p.draw(true) },
-		"svg":   func(d *drawing) template.HTML { return template.HTML(d.svg()) },
+		"upper":  strings.NewReplacer("pass", "PASS", "fail", "FAIL", "unknown", "INCONCLUSIVE").Replace,
+		"folds":  folds,
+		"style":  func() template.CSS { return template.CSS(pageStyle) },
+		"wide":   func(p Plot) *drawing { return p.draw(wide) },
+		"narrow": func(p Plot) *drawing { return p.draw(narrow) },
+		"svg":    func(d *drawing) template.HTML { return template.HTML(d.svg()) },
 	}).Parse(pageSource))
 )
 
@@ -105,13 +121,13 @@ func (p *Picture) Write(w io.Writer) error {
 	heading(p.Title, 20)
 	for _, b := range p.Blocks {
 		y += line
-		d := b.Chart.draw(false)
+		d := b.Chart.draw(canvas{width: wide.width})
 		heading(b.Heading, 15, d.Legend...)
 		fmt.Fprintf(&body, `<g transform="translate(%d %d)">%s</g>`, margin, y, d)
 		y += d.height
 	}
 	_, err := fmt.Fprintf(w, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %[1]d %[2]d" width="%[1]d" height="%[2]d" role="img" aria-label="%[3]s">`+
 		`<style>%[4]s</style><rect class="ground" width="%[1]d" height="%[2]d"/>%[5]s</svg>`+"\n",
-		width+2*margin, y+margin, html.EscapeString(p.Title), pageStyle, body.String())
+		wide.width+2*margin, y+margin, html.EscapeString(p.Title), pageStyle, body.String())
 	return err
 }

@@ -6,6 +6,7 @@ import (
 	"math"
 	"reflect"
 	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 )
@@ -80,8 +81,8 @@ func TestBrokenPromisesAreSeen(t *testing.T) {
 		s.Bands = append(s.Bands, Band{30, 30, "✗ exclusion", true})
 	}
 	s.Bands = append(s.Bands, Band{30, 30, "✗ fences", true})
-	svg := s.draw(false).svg()
-	if strings.Index(svg, `class="broken"`) < strings.LastIndex(svg, `class="p2"`) {
+	svg := s.draw(narrow).svg()
+	if strings.Index(svg, `<rect class="broken"`) < strings.LastIndex(svg, `class="p2"`) {
 		t.Error("got them under what was held")
 	}
 	if strings.Count(svg, "✗ exclusion<") != 1 || strings.Count(svg, "✗ fences<") != 1 {
@@ -121,7 +122,7 @@ func TestStripIsBounded(t *testing.T) {
 	for i := range 100_000 {
 		s.Rows[0].Spans = append(s.Rows[0].Spans, Span{From: float64(i) / 5000 * 3, To: float64(i)/5000*3 + 0.0001, Kind: held, Title: fmt.Sprint("fence ", i)})
 	}
-	svg := s.draw(true).svg()
+	svg := s.draw(wide).svg()
 	if len(svg) > 200_000 {
 		t.Errorf("got %d bytes", len(svg))
 	}
@@ -134,3 +135,38 @@ var reference = regexp.MustCompile(`(?i)<(script|link|iframe|object|embed|base|f
 
 // references returns everything in a page that would load a resource or run a script.
 func references(page string) []string { return reference.FindAllString(page, -1) }
+
+// On a phone, every label and bar of a plot lies within the screen.
+func TestPlotsFitAPhone(t *testing.T) {
+	for _, b := range samplePage().Blocks[:5] {
+		svg := b.Chart.draw(narrow).svg()
+		for _, match := range regexp.MustCompile(`(?: x="|viewBox="0 0 |[MLH])(-?[\d.]+)`).FindAllStringSubmatch(svg, -1) {
+			if x, _ := strconv.ParseFloat(match[1], 64); x < 0 || x > 390-2*16 {
+				t.Errorf("%s: got %q", b.Heading, match[0])
+			}
+		}
+	}
+}
+
+// A timeline that starts late omits what ended earlier, and keeps round ticks.
+func TestTimelineStartsLate(t *testing.T) {
+	held := Kind{Blue, "held"}
+	s := &Timeline{X: Axis{Min: 17, Max: 40, Format: Grouped[float64]}, Rows: []Row{{Spans: []Span{{1, 2, held, ""}, {20, 30, held, ""}}}}}
+	s.Bands = []Band{{3, 4, "early", false}}
+	d := s.draw(narrow)
+	if !reflect.DeepEqual(d.x.marks, []float64{20, 25, 30, 35, 40}) || d.across(17) != left || strings.Count(d.svg(), "<rect") != 1 {
+		t.Errorf("got the ticks %v in %s", d.x.marks, d.svg())
+	}
+}
+
+// Links and commands are escaped like any other text.
+func TestLinks(t *testing.T) {
+	table := &Table{Head: []string{"run"}, Rows: [][]string{{"one"}, {"two"}}, Links: []string{"a b/report.html"}}
+	var page strings.Builder
+	err := (&Page{Blocks: []Block{{Link: Link{"<b>", `x".html`}, Code: "a <b", Table: table}}}).Write(&page)
+	for _, want := range []string{`<a href="x%22.html">&lt;b&gt;</a>`, "<pre>a &lt;b</pre>", `<a href="a%20b/report.html">one</a>`, ">two</td>"} {
+		if err != nil || !strings.Contains(page.String(), want) {
+			t.Errorf("got no %s; %v", want, err)
+		}
+	}
+}

@@ -10,6 +10,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos/builtin"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
@@ -95,7 +96,7 @@ func play(t *testing.T, cfg chaos.Config) (report *chaos.Report, passed bool) {
 		cmd.Env = append(os.Environ(), workerVariable+"=1")
 		return cmd
 	}
-	report, err := chaos.Run(t.Context(), cfg)
+	report, err := builtin.Run(t.Context(), cfg)
 	missing(t, err)
 	for _, r := range report.Verdict.Results {
 		t.Logf("%-4s %-12s %s %v", r.Outcome, r.Name, r.Saw, r.Problems)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos/command"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
@@ -47,7 +48,7 @@ func jsonEvents(w io.Writer) func(chaos.Event) {
 }
 
 // printVerdict prints the last object.
-func printVerdict(w io.Writer, r *chaos.Report) {
+func printVerdict(w io.Writer, r *chaos.Report, tested *command.Tested) {
 	_ = json.NewEncoder(w).Encode(struct {
 		Verdict       history.Verdict `json:"verdict"`
 		Command       string          `json:"command"`
@@ -56,8 +57,8 @@ func printVerdict(w io.Writer, r *chaos.Report) {
 		TTL           time.Duration   `json:"ttl"`
 		MaxTTL        time.Duration   `json:"max_ttl"`
 		LongestOutage time.Duration   `json:"longest_outage"`
-		Tested        *chaos.Tested   `json:"tested,omitempty"`
-	}{r.Verdict, r.Command, r.Nodes, r.Costs, r.TTL, r.MaxTTL, r.LongestOutage, r.Tested})
+		Tested        *command.Tested `json:"tested,omitempty"`
+	}{r.Verdict, r.Command, r.Nodes, r.Costs, r.TTL, r.MaxTTL, r.LongestOutage, tested})
 }
 
 // verdictText returns a line for each guarantee, followed by the verdict.

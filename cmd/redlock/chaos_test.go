@@ -60,7 +60,7 @@ func TestStory(t *testing.T) {
 // A verdict fits on a terminal, with the first problems of each check.
 func TestVerdictText(t *testing.T) {
 	h := history.History{Nodes: 3, Searches: []history.Search{{Node: 1, Error: strings.Repeat("no answer ", 20)}}}
-	text := verdictText(&chaos.Report{Verdict: h.Check()}, palette{})
+	text := verdictText(&chaos.Report{Verdict: h.Check(), Conclusion: "4 of 4 checks failed."}, palette{})
 	fits(t, text)
 	if !regexp.MustCompile("  FAIL  no key was left on any node +0\n        node 1 could not be searched: no answer").MatchString(text) || !strings.Contains(text, "\nFAIL  4 of 4 checks") {
 		t.Errorf("got:\n%s", text)

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos/builtin"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
@@ -40,7 +41,7 @@ func newDemo() *cobra.Command {
 			} else {
 				s.begin()
 			}
-			report, err := chaos.Run(ctx, chaos.Config{
+			report, err := builtin.Run(ctx, chaos.Config{
 				Preset: preset, Nodes: nodes, Seed: uint64(time.Now().UnixNano()), Worker: workerCommand(chaosWorker),
 				Command: "redlock demo --nodes " + cmd.Flags().Lookup("nodes").Value.String(),
 				Notify: func(e chaos.Event) {
@@ -54,7 +55,7 @@ func newDemo() *cobra.Command {
 			case report == nil || ctx.Err() != nil:
 				return noVerdict(cmd.Context(), cmp.Or(context.Cause(ctx), err))
 			case asJSON:
-				printVerdict(out, report)
+				printVerdict(out, report, nil)
 			default:
 				fmt.Fprintf(out, "\n%s", verdictText(report, s.paint))
 			}

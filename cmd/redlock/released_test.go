@@ -18,6 +18,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/lab/bench"
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos/command"
 )
 
 // releasedFile lists the subcommands, flags and JSON fields that scripts rely on.
@@ -34,8 +35,8 @@ func TestReleasedCommand(t *testing.T) {
 		filled := reflect.New(reflect.TypeOf(value)).Elem()
 		fill(filled, nil)
 		var text bytes.Buffer
-		if r, ok := filled.Interface().(chaos.Report); ok {
-			printVerdict(&text, &r)
+		if r, ok := filled.Interface().(command.Report); ok {
+			printVerdict(&text, &r.Report, r.Tested)
 		} else if err := json.NewEncoder(&text).Encode(filled.Interface()); err != nil {
 			t.Fatal(err)
 		}
@@ -55,7 +56,7 @@ func TestReleasedCommand(t *testing.T) {
 	fields("redlock failover", failedOver{})
 	fields("redlock bench", bench.Result{})
 	fields("redlock demo", chaos.Event{}) // chaos prints the same, without attempts
-	fields("redlock demo", chaos.Report{})
+	fields("redlock demo", command.Report{})
 	if *updateReleased {
 		text := strings.Join(slices.Sorted(maps.Keys(have)), "\n") + "\n"
 		if err := os.WriteFile(releasedFile, []byte(text), 0o666); err != nil {

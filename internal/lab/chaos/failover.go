@@ -19,29 +19,27 @@ type handoff struct {
 	waits bool
 }
 
-func isPlannedFailover(f testbed.Fault) bool { return f.Kind == testbed.PlannedFailover }
-
 // FailOver replaces the master as redlock failover does. It retries attempts that changed nothing.
-func (r *run) FailOver(ctx context.Context) error {
-	group, _ := access.GroupAt(r.nodes.AdminAddrs()[0]) // Only the Sentinel layout supports this fault.
+func (r *Run) FailOver(ctx context.Context) error {
+	group, _ := access.GroupAt(r.Bed.AdminAddrs()[0]) // Only the Sentinel layout supports this fault.
 	return testbed.Patiently(ctx, func(ctx context.Context) error {
 		var h handoff
 		asked := false
 		result, err := failover.Run(ctx, failover.Config{Group: group, Progress: func(step failover.Step, _ string) {
 			switch step {
 			case failover.Checked:
-				h.From = r.now()
+				h.From = r.Now()
 			case failover.Asked:
 				asked = true
 			case failover.Inherited:
-				h.Until = r.now()
+				h.Until = r.Now()
 			}
 		}})
 		if err != nil {
-			r.say("planned-failover: %v", err)
-			h.Until, h.waits = r.now(), true
+			r.Say("planned-failover: %v", err)
+			h.Until, h.waits = r.Now(), true
 		} else {
-			r.say("planned-failover: writes were paused for %.0fms, and none were lost", result.Pause)
+			r.Say("planned-failover: writes were paused for %.0fms, and none were lost", result.Pause)
 		}
 		if !asked {
 			return err
@@ -56,12 +54,12 @@ func (r *run) FailOver(ctx context.Context) error {
 // planned corrects f, the record of a completed planned failover. The checks allow no outage while the
 // command waits for the Sentinels, and no restart wait if it proved that none is needed. mu must be
 // held.
-func (r *run) planned(f history.Fault) history.Fault {
+func (r *Run) planned(f history.Fault) history.Fault {
 	h := r.handoff
-	f.Begin, f.Active, f.Ending, f.Recovered = h.From, h.From, h.Until, h.Until+grace
+	f.Begin, f.Active, f.Ending, f.Recovered = h.From, h.From, h.Until, h.Until+Grace
 	f.Failover = h.Until - h.From
 	if h.waits {
-		f.Recovered += r.wait()
+		f.Recovered += r.RestartWait()
 	}
 	return f
 }

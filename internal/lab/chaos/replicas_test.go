@@ -10,6 +10,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
+const ms = time.Millisecond
+
 // A fault on a node with replicas excuses only the outage of a failover and its restart wait.
 func TestWhatFailoversMayCost(t *testing.T) {
 	const s = time.Second
@@ -28,18 +30,18 @@ func TestWhatFailoversMayCost(t *testing.T) {
 		{"a new master needs the old one as its replica", testbed.Cluster, testbed.Kill, true, 8 * s, 20 * s, true, false},
 		{"a master needs its only replica", testbed.Cluster, testbed.KillReplica, false, 8 * s, 20 * s, false, false},
 	} {
-		r := &run{start: start, nodes: &testbed.Bed{}, history: &history.History{}}
+		r := &Run{Start: start, Bed: &testbed.Bed{}, History: &history.History{}}
 		r.Nodes.Layout, r.MaxTTL = row.layout, s
 		i := testbed.Injection{Fault: testbed.Fault{Kind: row.kind}, Nodes: []int{0},
 			Started: start, Active: start.Add(s), Stopping: start.Add(8 * s), Over: start.Add(20 * s)}
 		if row.failsOver {
 			i.Promoted, i.Replaced = start.Add(3*s), start.Add(4*s)
 		}
-		recovered := row.recovered + grace
+		recovered := row.recovered + Grace
 		if row.waits {
-			recovered += r.wait()
+			recovered += r.RestartWait()
 		}
-		f := r.fault(i)
+		f := r.fault(i, Victim{})
 		if !f.Down || f.Ending != row.ending || f.Recovered != recovered || f.Tolerated != row.tolerated || (f.Failover == 3*s) != row.failsOver {
 			t.Errorf("%s: got %+v", row.name, f)
 		}
@@ -51,15 +53,15 @@ func TestWhatPlannedFailoversMayCost(t *testing.T) {
 	const s = time.Second
 	start := time.Now()
 	for _, waits := range []bool{false, true} {
-		r := &run{start: start, nodes: &testbed.Bed{}, history: &history.History{}}
+		r := &Run{Start: start, Bed: &testbed.Bed{}, History: &history.History{}}
 		r.Nodes.Layout, r.MaxTTL = testbed.Sentinel, 30*s
 		r.handoff = handoff{Span: history.Span{From: 5 * s, Until: 6 * s}, waits: waits}
 		end := start.Add(20 * s) // The command has waited for the Sentinels, before and afterwards.
 		f := r.fault(testbed.Injection{Fault: testbed.Fault{Kind: testbed.PlannedFailover}, Nodes: []int{0},
-			Started: start, Active: end, Stopping: end, Over: end})
-		want := 6*s + grace
+			Started: start, Active: end, Stopping: end, Over: end}, Victim{})
+		want := 6*s + Grace
 		if waits {
-			want += r.wait()
+			want += r.RestartWait()
 		}
 		if f.Begin != 5*s || f.Recovered != want || f.Failover != s || f.Down {
 			t.Errorf("with a wait: %t: got %+v", waits, f)
@@ -86,28 +88,5 @@ func TestCostText(t *testing.T) {
 	}
 	if r.MaxTTL = redlock.DefaultMaxTTL; strings.Contains(r.CostText(), "--defaults") {
 		t.Errorf("with the default MaxTTL, got %s", r.CostText())
-	}
-}
-
-// With the library's defaults, a preset's faults last for the same number of TTLs, and each restart
-// wait is over before the next fault on a node with replicas.
-func TestDefaults(t *testing.T) {
-	for _, name := range []string{"sentinel", "cluster"} {
-		preset, _ := Find(name)
-		short, long := &run{Config: Config{Preset: preset}}, &run{Config: Config{Preset: preset, Defaults: true}}
-		short.complete()
-		long.complete()
-		if long.TTL != redlock.DefaultTTL || long.MaxTTL != redlock.DefaultMaxTTL || long.Duration != 5*short.Duration {
-			t.Errorf("%s: got the TTL %v and MaxTTL %v, for %v", name, long.TTL, long.MaxTTL, long.Duration)
-		}
-		for i, f := range long.Faults {
-			if f.Length/long.TTL != short.Faults[i].Length/short.TTL {
-				t.Errorf("%s: %s has become %s", name, short.Faults[i], f)
-			}
-			waits := effects[f.Kind].waits
-			if waits && i+1 < len(long.Faults) && f.Start+f.Length+long.wait() > long.Faults[i+1].Start {
-				t.Errorf("%s: %s begins in the restart wait of %s", name, long.Faults[i+1], f)
-			}
-		}
 	}
 }

@@ -2,6 +2,7 @@ package chaos
 
 import (
 	"os/exec"
+	"strings"
 	"testing"
 )
 
@@ -20,5 +21,12 @@ func TestFollows(t *testing.T) {
 		if got := Shares(t.Context(), revision); got != want {
 			t.Errorf("%s: has readers and Spread: got %v, want %v", revision, got, want)
 		}
+	}
+}
+
+// An invalid revision is rejected rather than passed to git as an option.
+func TestBuildRefuses(t *testing.T) {
+	if _, err := Build(t.Context(), "--all"); err == nil || !strings.Contains(err.Error(), "revision --all: not found in this repository") {
+		t.Errorf("got %v", err)
 	}
 }

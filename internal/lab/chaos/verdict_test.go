@@ -2,42 +2,12 @@ package chaos
 
 import (
 	"errors"
-	"fmt"
-	"os"
-	"os/exec"
-	"strings"
 	"testing"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
-
-func TestTooFewSamplesAreInconclusive(t *testing.T) {
-	h := &history.History{Nodes: 1, Searches: []history.Search{{Node: 1}}}
-	if v := judge(h); v.Outcome != history.Unknown {
-		t.Errorf("without samples: got %+v", v)
-	}
-	h.Searches[0].Keys = []string{"left"}
-	if got := checksSummary(judge(h)); got != "1 of 4 checks failed." {
-		t.Errorf("with a violation: got %q", got)
-	}
-}
-
-func TestManualListsThePresets(t *testing.T) {
-	for _, p := range Presets {
-		cfg := Config{Preset: p, Nodes: testbed.Spec{Layout: p.Layout}, Args: []string{"true"}, Notify: func(Event) {}}
-		page := "docs/chaos.md"
-		if c := (&commandRun{run: &run{Config: cfg}}); c.configure(time.Minute) != nil {
-			page = "docs/design/testing.md" // it needs the built-in clients
-		}
-		manual, err := os.ReadFile("../../../" + page)
-		if row := fmt.Sprintf("| `%s` | %s |\n", p.Name, p.About); !strings.Contains(string(manual), row) {
-			t.Errorf("%s is missing the row %s(error: %v)", page, row, err)
-		}
-	}
-}
 
 func TestOutagesAreMeasured(t *testing.T) {
 	var a availability
@@ -50,20 +20,28 @@ func TestOutagesAreMeasured(t *testing.T) {
 	}
 }
 
-func TestOnlyDescendantsCanBeSignaled(t *testing.T) {
-	var pids []int
-	for range 2 {
-		cmd := exec.CommandContext(t.Context(), "sleep", "60")
-		if err := cmd.Start(); err != nil {
-			t.Fatal(err)
+// Every preset can be planned for any seed, even for a short run.
+func TestPresets(t *testing.T) {
+	nodes, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Embedded, Nodes: 11, Proxied: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer nodes.Close()
+	for _, p := range Presets {
+		if p.Layout != testbed.Independent {
+			continue // these need real servers, and have no random faults
 		}
-		t.Cleanup(func() { _ = cmd.Wait() })
-		pids = append(pids, cmd.Process.Pid)
-	}
-	if openDescendant(os.Getpid(), pids[0]) == nil {
-		t.Error("got no handle for a child")
-	}
-	if openDescendant(pids[0], pids[1]) != nil || openDescendant(pids[0], pids[0]) != nil {
-		t.Error("got a handle for a sibling, or for the root itself")
+		for seed := range uint64(100) {
+			length := p.Duration
+			if seed%2 == 1 {
+				length = 15 * time.Second
+			}
+			faults := p.Plan(length, seed)
+			_, err := nodes.Plan(faults, length, seed)
+			clocks := p.Name == "clocks" && errors.Is(err, testbed.ErrUnsupported)
+			if err != nil && !clocks || len(faults) == 0 {
+				t.Errorf("%s for %v, seed %d: %d faults, %v", p.Name, length, seed, len(faults), err)
+			}
+		}
 	}
 }

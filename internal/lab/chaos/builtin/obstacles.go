@@ -1,4 +1,4 @@
-package chaos
+package builtin
 
 import (
 	"time"
@@ -9,7 +9,7 @@ import (
 
 // obstaclesOf returns the obstacles that an injection creates for holders. f is the injection's record,
 // which lasts until clients have noticed the recovery and any restart wait is over.
-func obstaclesOf(i testbed.Injection, f history.Fault) (obstacles []history.Obstacle) {
+func obstaclesOf(i testbed.Injection, f history.Fault, waits bool) (obstacles []history.Obstacle) {
 	o := history.Obstacle{Kind: history.Silent, Process: f.Process, Span: history.Span{From: f.Begin, Until: f.Recovered}}
 	changesList := i.Fault.Kind == testbed.Nodes
 	switch {
@@ -22,7 +22,7 @@ func obstaclesOf(i testbed.Injection, f history.Fault) (obstacles []history.Obst
 		o.RoundTrip, _ = time.ParseDuration(i.Fault.Value)
 	case f.Tolerated:
 		o.Kind = history.Slow
-	case effects[i.Fault.Kind].waits:
+	case waits:
 		o.Kind = history.Forgetful
 	}
 	if len(f.Nodes) == 0 {

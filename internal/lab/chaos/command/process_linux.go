@@ -1,4 +1,4 @@
-package chaos
+package command
 
 import (
 	"encoding/binary"

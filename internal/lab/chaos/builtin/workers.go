@@ -1,12 +1,12 @@
-package chaos
+package builtin
 
 import (
 	"context"
-	"fmt"
 	"os/exec"
 	"slices"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
@@ -15,12 +15,12 @@ import (
 
 // task returns the settings that all workers share.
 func (r *run) task() task {
-	route := r.nodes.Route()
+	route := r.Bed.Route()
 	route.Addrs = r.addrs
 	if r.stored != nil {
 		route.Replicas = r.stored.Replicas
 	}
-	return task{Start: r.shared, Route: route, TTL: r.TTL, MaxTTL: r.MaxTTL, Deployment: r.Deployment, Plain: r.Plain,
+	return task{Start: r.Shared, Route: route, TTL: r.TTL, MaxTTL: r.MaxTTL, Deployment: r.Deployment, Plain: r.Plain,
 		Prefix: r.prefix, Seed: r.Seed}
 }
 
@@ -70,7 +70,7 @@ func (r *run) stopWorkers() {
 }
 
 // other returns the revision of worker i, counted from 0, or nil for the current revision.
-func (r *run) other(i int) *Revision {
+func (r *run) other(i int) *chaos.Revision {
 	if len(r.Others) == 0 || i%2 == 0 {
 		return nil
 	}
@@ -115,7 +115,7 @@ func (r *run) replace(i int) *testbed.Worker {
 		return nil
 	default:
 	}
-	name := processName(i + 1)
+	name := chaos.ProcessName(i + 1)
 	if !r.hitWorkers[name] { // it failed on its own
 		return nil
 	}
@@ -123,7 +123,7 @@ func (r *run) replace(i int) *testbed.Worker {
 	r.tasks[i].Addrs = r.addrs
 	w, err := testbed.StartWorker(name, r.command(i), r.tasks[i])
 	if err != nil {
-		r.history.Troubles = append(r.history.Troubles, err.Error())
+		r.Trouble(err.Error())
 		return nil
 	}
 	r.workers[i] = w
@@ -138,10 +138,8 @@ func (r *run) started(w *testbed.Worker) {
 	defer r.mu.Unlock()
 	delete(r.starting, w)
 	delete(r.hitWorkers, w.Name)
-	r.Notify(Event{At: r.now(), Text: w.Name + " was restarted"})
+	r.Announce(chaos.Event{At: r.Now(), Text: w.Name + " was restarted"})
 }
-
-func processName(number int) string { return fmt.Sprintf("process %d", number) }
 
 // listen records a worker's messages until it exits. If a fault killed it, its leases and memberships
 // are recorded as lasting until then.
@@ -159,19 +157,19 @@ func (r *run) listen(w *testbed.Worker, process int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err != nil {
-		r.history.Troubles = append(r.history.Troubles, err.Error())
+		r.Trouble(err.Error())
 		r.keysLeft = true // it had no chance to report them
 	}
 	for _, m := range r.members {
 		if m.Process == process {
-			m.Until = r.now()
+			m.Until = r.Now()
 			r.takeMember(m)
 		}
 	}
 	for _, a := range r.holding {
 		if a.Process == process {
-			a.Ended = r.now()
-			r.history.Add(a)
+			a.Ended = r.Now()
+			r.History.Add(a)
 			delete(r.holding, leaseOf(a))
 		}
 	}
@@ -191,16 +189,16 @@ func (r *run) take(m message) {
 	defer r.mu.Unlock()
 	r.keysLeft = r.keysLeft || m.Left
 	if m.Stall != nil {
-		r.history.Stalls = append(r.history.Stalls, *m.Stall)
+		r.History.Stalls = append(r.History.Stalls, *m.Stall)
 	}
 	if m.Release != nil {
-		r.history.AddRelease(*m.Release)
+		r.History.AddRelease(*m.Release)
 	}
 	if m.Member != nil {
 		r.takeMember(*m.Member)
 	}
 	if m.Trouble != "" {
-		r.history.Troubles = append(r.history.Troubles, m.Trouble)
+		r.Trouble(m.Trouble)
 	}
 	if m.Attempt == nil {
 		return
@@ -214,7 +212,7 @@ func (r *run) take(m message) {
 	} else {
 		delete(r.holding, leaseOf(a))
 		r.recent = append(r.recent, a)
-		r.history.Add(a)
+		r.History.Add(a)
 	}
-	r.Notify(Event{At: r.now(), Attempt: &a})
+	r.Announce(chaos.Event{At: r.Now(), Attempt: &a})
 }

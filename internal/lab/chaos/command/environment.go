@@ -1,4 +1,4 @@
-package chaos
+package command
 
 import (
 	"fmt"
@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
@@ -17,16 +18,16 @@ import (
 // connectionVariable matches the variables that describe other nodes, such as the user's real ones.
 var connectionVariable = regexp.MustCompile(`^(REDLOCK_(ADDRS|USER|PASSWORD\w*|TLS\w*|SENTINEL_\w+|MAX_TTL|DEPLOYMENT|REPLICAS)|CHAOS_REDIS_\w+)=`)
 
-func (c *commandRun) environment() []string {
+func (c *run) environment() []string {
 	return slices.Concat(slices.DeleteFunc(os.Environ(), connectionVariable.MatchString), c.redlockVariables(), c.clientVariables())
 }
 
 // redlockVariables returns the settings that redlock.DialEnv and the redlock command read.
-func (c *commandRun) redlockVariables() []string {
+func (c *run) redlockVariables() []string {
 	env := []string{"REDLOCK_ADDRS=" + strings.Join(c.addrs, ",")}
 	// A client rejects a TTL above its own MaxTTL, but follows nodes that have a shorter one. Leaving
 	// the short default out therefore lets a service with TTL: 10s run unchanged.
-	if c.MaxTTL != presetTTL {
+	if c.MaxTTL != chaos.PresetTTL {
 		env = append(env, access.MaxTTLVariable+"="+c.MaxTTL.String())
 	}
 	if c.Deployment != "" {
@@ -39,7 +40,7 @@ func (c *commandRun) redlockVariables() []string {
 }
 
 // clientVariables returns the options for a service that creates its own Redis client.
-func (c *commandRun) clientVariables() []string {
+func (c *run) clientVariables() []string {
 	if c.Nodes.Layout == testbed.Independent {
 		return []string{"CHAOS_REDIS_ADDRS=" + strings.Join(c.addrs, ",")}
 	}
@@ -54,7 +55,7 @@ func (c *commandRun) clientVariables() []string {
 }
 
 // connectionAdvice says what to change if the command takes no lock.
-func (c *commandRun) connectionAdvice(connected bool) string {
+func (c *run) connectionAdvice(connected bool) string {
 	if connected {
 		advice := "It must lock with this library, with SET NX or with a script that stores an owner."
 		if nodes := len(c.addrs); nodes > 1 {

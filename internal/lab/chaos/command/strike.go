@@ -1,4 +1,4 @@
-package chaos
+package command
 
 import (
 	"context"
@@ -8,6 +8,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/timing"
@@ -17,7 +18,7 @@ import (
 
 // strike is a fault that has hit a holder. It implements [testbed.Victim] and [testbed.Timekeeper].
 type strike struct {
-	run     *commandRun
+	run     *run
 	fault   testbed.Fault
 	hold    tap.Hold
 	process *os.Process // nil for a cut, which needs none
@@ -32,9 +33,9 @@ type strike struct {
 
 func (s *strike) name() string {
 	if s.process == nil {
-		return clientName(s.hold.Number)
+		return chaos.ClientName(s.hold.Number)
 	}
-	return processName(s.process.Pid)
+	return chaos.ProcessName(s.process.Pid)
 }
 
 func (s *strike) Send(any) error { return errors.ErrUnsupported }

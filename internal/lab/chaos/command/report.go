@@ -1,10 +1,11 @@
-package chaos
+package command
 
 import (
 	"slices"
 	"syscall"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
@@ -12,6 +13,12 @@ import (
 )
 
 // This file collects the results of a run with a command.
+
+// Report is the result of a run with a command.
+type Report struct {
+	chaos.Report
+	Tested *Tested `json:"tested,omitempty"`
+}
 
 // Tested describes the outcome of a user's command.
 type Tested struct {
@@ -23,20 +30,13 @@ type Tested struct {
 	Keys       []KeyKind      `json:"keys,omitempty"`
 	Hits       []Hit          `json:"holder_faults,omitempty"`
 	Locking    []history.Span `json:"-"`
-	Output     []Line         `json:"-"` // the last lines
+	Output     []chaos.Line   `json:"-"` // the last lines
 	Lines      int            `json:"lines"`
 
 	pid          int
 	status       syscall.WaitStatus
-	lastLines    []Line // those that the library did not log
-	holderFaults bool   // the run includes some
-}
-
-// Line is a line of the command's output, including its newline. Long lines are split.
-type Line struct {
-	At     time.Duration `json:"at"`
-	Stream string        `json:"stream"` // stdout or stderr
-	Text   string        `json:"text"`
+	lastLines    []chaos.Line // those that the library did not log
+	holderFaults bool         // the run includes some
 }
 
 // KeyKind is what happened to the keys that differ only in their IDs.
@@ -69,14 +69,14 @@ type Hit struct {
 	untilRival time.Duration // how long after the start of the hold that was
 }
 
-func (c *commandRun) report(interrupted bool) (*Report, error) {
-	t, h, activity := &c.result, c.history, c.tap.Activity()
-	h.Faults, t.ExitCode = c.sortedFaults(), t.status.ExitStatus()
+func (c *run) report(interrupted bool) (*Report, error) {
+	t, h, activity := &c.result, c.History, c.tap.Activity()
+	h.Faults, t.ExitCode = c.Injected(), t.status.ExitStatus()
 	if !activity.FirstLock.IsZero() {
-		t.FirstLock = activity.FirstLock.Sub(c.start)
+		t.FirstLock = activity.FirstLock.Sub(c.Start)
 	}
 	for _, p := range c.tap.Locking() {
-		t.Locking = append(t.Locking, history.Span{From: p.From.Sub(c.start), Until: p.Until.Sub(c.start)})
+		t.Locking = append(t.Locking, history.Span{From: p.From.Sub(c.Start), Until: p.Until.Sub(c.Start)})
 	}
 	if c.Nodes.Layout != testbed.Independent { // the tap cannot tell these nodes apart
 		activity.Nodes = []int{0, 1, 2}
@@ -92,17 +92,19 @@ func (c *commandRun) report(interrupted bool) (*Report, error) {
 	e := evidence{
 		Tested: t, injected: len(h.Faults), troubles: h.Troubles, interrupted: interrupted,
 		unhandled: c.unhandled, hasChildren: c.hasChildren, connected: connected, advice: c.connectionAdvice(connected),
-		unreachable: c.unreachable && len(c.processes) == 0, patterns: c.Keys, exited: c.exited.Sub(c.start),
-		testsWaits: c.Preset.TestsWaits, outage: c.measured.longestOutage(c.exited.Sub(c.start)), layout: c.Nodes.Layout,
+		unreachable: c.unreachable && len(c.processes) == 0, patterns: c.Keys, exited: c.exited.Sub(c.Start),
+		testsWaits: c.Preset.TestsWaits, outage: c.LongestOutage(c.exited.Sub(c.Start)), layout: c.Nodes.Layout,
 	}
-	rep := c.newReport(c.now())
+	rep := &Report{Report: *c.NewReport(c.Now())}
 	rep.Tested, rep.Verdict.Why = t, h.Troubles
 	rep.Verdict.Results = []history.Result{}
 	rep.Verdict.Outcome, t.Conclusion = e.conclude()
-	return rep, c.write(rep, []report.Block{rep.commandTimeline(c.tap.Holds())})
+	rep.Conclusion = t.Conclusion
+	charts := []report.Block{rep.commandTimeline(c.tap.Holds())}
+	return rep, c.Write(rep, rep.page(charts), charts)
 }
 
-func (c *commandRun) hits(kinds []tap.Kind) (hits []Hit) {
+func (c *run) hits(kinds []tap.Kind) (hits []Hit) {
 	typical := map[string]time.Duration{}
 	for _, k := range kinds {
 		if k.Selected {
@@ -111,7 +113,7 @@ func (c *commandRun) hits(kinds []tap.Kind) (hits []Hit) {
 	}
 	for _, s := range c.strikes {
 		h := c.tap.Follow(s.hold)
-		hit := Hit{Fault: s.fault.Kind, At: s.began.Sub(c.start), Key: h.Key, Kind: h.Kind, Client: h.Number,
+		hit := Hit{Fault: s.fault.Kind, At: s.began.Sub(c.Start), Key: h.Key, Kind: h.Kind, Client: h.Number,
 			Effect: s.effect(h, c.faultsStopped, c.exited), ttl: h.TTL, outlasted: s.outlasted}
 		if hit.Fault == testbed.Cut && hit.Effect == TakenOver && !outlastsLease(h, c.tap.Successors(h), typical[h.Kind]) {
 			hit.Effect = ShortWork
@@ -120,14 +122,14 @@ func (c *commandRun) hits(kinds []tap.Kind) (hits []Hit) {
 			hit.Process = s.process.Pid
 		}
 		if !h.TakenOver.IsZero() {
-			hit.takenOver, hit.untilRival = h.TakenOver.Sub(c.start), h.TakenOver.Sub(h.From)
+			hit.takenOver, hit.untilRival = h.TakenOver.Sub(c.Start), h.TakenOver.Sub(h.From)
 		}
 		hits = append(hits, hit)
 	}
 	return hits
 }
 
-func (c *commandRun) keyKinds(locked []tap.Kind, hits []Hit) (kinds []KeyKind) {
+func (c *run) keyKinds(locked []tap.Kind, hits []Hit) (kinds []KeyKind) {
 	for _, k := range locked {
 		kind := KeyKind{Pattern: k.Pattern, Selected: k.Selected, Locks: k.Locks, Typical: k.Typical, NeverReleased: k.NeverReleased}
 		kind.required = !k.NeverReleased && (k.Repeated || k.Longest > c.MaxTTL)
@@ -156,7 +158,7 @@ func faultsWhileLocking(faults []history.Fault, locking []history.Span, used []i
 	for _, f := range faults {
 		// A client may stop sending requests as soon as the first node dies, before the fault is Active.
 		// Recovered includes a grace period for the checks, during which the nodes are already healthy.
-		overlaps := func(s history.Span) bool { return s.From < f.Recovered-grace && s.Until >= f.Begin }
+		overlaps := func(s history.Span) bool { return s.From < f.Recovered-chaos.Grace && s.Until >= f.Begin }
 		isUsed := func(node int) bool { return slices.Contains(used, node-1) }
 		if slices.ContainsFunc(f.Nodes, isUsed) && slices.ContainsFunc(locking, overlaps) {
 			n++

@@ -1,4 +1,4 @@
-package chaos
+package builtin
 
 import (
 	"context"
@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/inspect"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/node"
@@ -19,8 +20,8 @@ import (
 // firstNodes records the nodes that the clients start with. It returns the rest of the plan and the size
 // of the smallest list. The checks expect locks only while even that list has a majority.
 func (r *run) firstNodes(plan []testbed.Injection) (rest []testbed.Injection, fewest int) {
-	r.addrs = r.nodes.Addrs()
-	fewest = len(r.nodes.Nodes())
+	r.addrs = r.Bed.Addrs()
+	fewest = len(r.Bed.Nodes())
 	for _, i := range plan {
 		if i.Fault.Kind == testbed.Nodes {
 			fewest = min(fewest, len(i.Nodes))
@@ -30,7 +31,7 @@ func (r *run) firstNodes(plan []testbed.Injection) (rest []testbed.Injection, fe
 			continue
 		}
 		r.addrs = r.choose(i.Nodes)
-		r.faults["first"] = history.Fault{Name: faultName(i.Fault)}
+		r.RecordFirstNodes(i.Fault)
 	}
 	return rest, fewest
 }
@@ -38,7 +39,7 @@ func (r *run) firstNodes(plan []testbed.Injection) (rest []testbed.Injection, fe
 // choose returns the addresses of these nodes, which are numbered from 0.
 func (r *run) choose(nodes []int) (addrs []string) {
 	for _, n := range nodes {
-		addrs = append(addrs, r.nodes.Addrs()[n])
+		addrs = append(addrs, r.Bed.Addrs()[n])
 	}
 	return addrs
 }
@@ -46,7 +47,7 @@ func (r *run) choose(nodes []int) (addrs []string) {
 // Change sets the deployment's nodes, as redlock nodes set does. If the operator process is killed, or
 // gives up because nodes fail, a new one continues the change.
 func (r *run) Change(ctx context.Context, nodes []int) error {
-	ctx, cancel := context.WithTimeout(ctx, time.Minute+10*r.wait())
+	ctx, cancel := context.WithTimeout(ctx, time.Minute+10*r.RestartWait())
 	defer cancel()
 	t := r.task()
 	t.Next = r.choose(nodes)
@@ -59,7 +60,7 @@ func (r *run) Change(ctx context.Context, nodes []int) error {
 		r.operator.Store(w)
 		var m message
 		for w.Receive(&m) == nil && !m.Ready {
-			r.say("operator: %s", m.Step)
+			r.Say("operator: %s", m.Step)
 		}
 		r.operator.Store(nil)
 		err = w.Wait()
@@ -73,7 +74,7 @@ func (r *run) Change(ctx context.Context, nodes []int) error {
 		case ctx.Err() != nil:
 			return errors.New("timed out changing the list of nodes")
 		case err != nil:
-			r.say("%v", err)
+			r.Say("%v", err)
 			time.Sleep(time.Second)
 		}
 	}
@@ -82,14 +83,14 @@ func (r *run) Change(ctx context.Context, nodes []int) error {
 // excuse adds a fault and a stall for each process of the first release, starting at the first change of
 // the nodes. Those clients cannot follow the change, so they get no more locks.
 func (r *run) excuse() {
-	h := r.history
+	h := r.History
 	first := slices.IndexFunc(h.Faults, func(f history.Fault) bool { return f.Begin > 0 && strings.HasPrefix(f.Name, string(testbed.Nodes)) })
 	for i := range r.workers {
 		if first >= 0 && r.version(i) == firstVersion {
 			f := h.Faults[first]
-			f.Name, f.Process, f.Ending, f.Recovered = "cannot follow", i+1, forever, forever
+			f.Name, f.Process, f.Ending, f.Recovered = "cannot follow", i+1, chaos.Forever, chaos.Forever
 			h.Faults = append(h.Faults, f)
-			h.Stalls = append(h.Stalls, history.Stall{Process: i + 1, Span: history.Span{From: f.Begin, Until: forever}})
+			h.Stalls = append(h.Stalls, history.Stall{Process: i + 1, Span: history.Span{From: f.Begin, Until: chaos.Forever}})
 		}
 	}
 }
@@ -106,17 +107,4 @@ func (w *worker) operate(ctx context.Context) error {
 		return err
 	}
 	return w.pipe.Send(message{Ready: true})
-}
-
-// listed reports whether a node is in the list at a given time. During a change, both the old and the
-// new nodes are.
-func listed(faults []history.Fault, node int, at time.Duration) bool {
-	in := true
-	for _, f := range faults {
-		if target, changes := strings.CutPrefix(f.Name, string(testbed.Nodes)+" "); changes && f.Begin <= at {
-			next := slices.Contains(testbed.Fault{Kind: testbed.Nodes, Target: target}.Configuration(), node-1)
-			in = next || in && at < f.Ending
-		}
-	}
-	return in
 }

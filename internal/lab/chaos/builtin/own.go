@@ -1,8 +1,9 @@
-package chaos
+package builtin
 
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/timing"
@@ -10,8 +11,6 @@ import (
 )
 
 // This file prepares a run on the user's own nodes, which other clients may depend on.
-
-func (r *run) onOwnNodes() bool { return len(r.Existing.Addrs) > 0 }
 
 // readSettings replaces MaxTTL and Deployment with what the nodes store, if they store anything.
 func (r *run) readSettings(ctx context.Context) error {
@@ -44,7 +43,7 @@ func (r *run) awaitAllNodes(ctx context.Context, locker *redlock.Locker) (why er
 				why = fmt.Errorf("refusing to inject faults while %s is not granting locks: %w", n.Addr, n.Err)
 			}
 		}
-		if !timing.Sleep(ctx, checkInterval) {
+		if !timing.Sleep(ctx, 200*time.Millisecond) {
 			if why == nil {
 				return ctx.Err()
 			}

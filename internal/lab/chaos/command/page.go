@@ -1,4 +1,4 @@
-package chaos
+package command
 
 import (
 	"cmp"
@@ -9,12 +9,19 @@ import (
 	"strings"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
 )
 
 // This file presents the results of a run with a command.
+
+func (r *Report) page(charts []report.Block) *report.Page {
+	p := r.Page("output.log")
+	p.Lead = []string{strings.TrimSpace(fmt.Sprintf("%s This library's TTLs were capped at %v.", r.About, r.MaxTTL))}
+	p.Blocks = r.commandBlocks(charts)
+	return p
+}
 
 // commandBlocks returns the sections of the page. They begin with what most likely explains the verdict.
 func (r *Report) commandBlocks(charts []report.Block) (blocks []report.Block) {
@@ -70,7 +77,7 @@ func (r *Report) KeysText() string {
 	table := r.Tested.keyTable()
 	text := ""
 	for _, row := range append([][]string{table.Head}, table.Rows...) {
-		text += fmt.Sprintf("  %-28s %9s %10s %6s %9s  %s\n", shorten(row[0], 28), row[1], row[2], row[3], row[4], row[5])
+		text += fmt.Sprintf("  %-28s %9s %10s %6s %9s  %s\n", chaos.Shorten(row[0], 28), row[1], row[2], row[3], row[4], row[5])
 	}
 	return text + "\n"
 }
@@ -78,7 +85,7 @@ func (r *Report) KeysText() string {
 // keyLabel is like quote, but without the quotation marks.
 func keyLabel(key string, limit int) string {
 	quoted := strconv.Quote(key)
-	return shorten(quoted[1:len(quoted)-1], limit)
+	return chaos.Shorten(quoted[1:len(quoted)-1], limit)
 }
 
 func (r *Report) commandTimeline(holds []tap.Hold) report.Block {
@@ -91,13 +98,13 @@ func (r *Report) commandTimeline(holds []tap.Hold) report.Block {
 	}
 	for _, line := range r.Tested.Output {
 		if !isLibraryLog(line.Text) {
-			add(&output, line.At, line.At, report.Dark, "output", shorten(printable(line.Text), 200))
+			add(&output, line.At, line.At, report.Dark, "output", chaos.Shorten(printable(line.Text), 200))
 		}
 	}
-	rows := slices.Concat(r.nodes(), []report.Row{locking}, r.keyRows(holds), []report.Row{output})
+	rows := slices.Concat(r.NodeRows(), []report.Row{locking}, r.keyRows(holds), []report.Row{output})
 	rows = slices.DeleteFunc(rows, func(row report.Row) bool { return row.Spans == nil })
 	return report.Block{Heading: "Timeline", Text: "The state of each node, and which client held which key according to the nodes. Hover over a bar for details.",
-		Chart: &report.Timeline{About: "faults, nodes, holders and output over time", X: r.timeAxis(), Bands: r.bands(), Rows: rows}}
+		Chart: &report.Timeline{About: "faults, nodes, holders and output over time", X: r.TimeAxis(), Bands: r.Bands(), Rows: rows}}
 }
 
 // keyRows returns a row for each key that a fault hit, and for one key of each other kind.
@@ -130,7 +137,7 @@ func (r *Report) keyRows(holds []tap.Hold) (rows []report.Row) {
 // clientKind returns how a client's holds are drawn. Clients share colors if there are many.
 func clientKind(number int) report.Kind {
 	const colors = 6
-	kind := report.Kind{Color: report.Blue + report.Color((number-1)%colors), Name: clientName(number)}
+	kind := report.Kind{Color: report.Blue + report.Color((number-1)%colors), Name: chaos.ClientName(number)}
 	if number > 2*colors {
 		kind.Name = "later clients"
 	}
@@ -146,14 +153,14 @@ func (r *Report) commandLog() report.Block {
 		}
 	}
 	for _, f := range r.History.Faults {
-		event(f.Begin, faultText(&f)+holding(&f))
+		event(f.Begin, chaos.FaultText(&f)+chaos.Holding(&f))
 		if f.Name != "kill" || f.Process == 0 {
-			event(f.Ending, "end of "+faultText(&f))
+			event(f.Ending, "end of "+chaos.FaultText(&f))
 		}
 	}
 	for _, h := range r.Tested.Hits {
 		if h.takenOver > 0 {
-			event(h.takenOver, "another client acquired "+quote(h.Key))
+			event(h.takenOver, "another client acquired "+chaos.Quote(h.Key))
 		}
 	}
 	for _, o := range r.Outages {
@@ -169,15 +176,7 @@ func (r *Report) commandLog() report.Block {
 	return block
 }
 
-// holding names the key of a fault's victim, as the end of a sentence about the fault.
-func holding(f *history.Fault) string {
-	if f.Key == "" {
-		return ""
-	}
-	return ", which holds " + quote(f.Key)
-}
-
-func logLines(lines []Line) (log []report.LogLine) {
+func logLines(lines []chaos.Line) (log []report.LogLine) {
 	for _, line := range lines {
 		entry := report.LogLine{At: line.At.Seconds(), Text: printable(line.Text)}
 		if isLibraryLog(line.Text) {

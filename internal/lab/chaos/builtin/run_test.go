@@ -1,10 +1,9 @@
-package chaos
+package builtin
 
 import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -20,6 +19,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/quorumlock/quorumlock/internal/inherited"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
@@ -42,14 +42,14 @@ func TestMain(m *testing.M) {
 const ms = time.Millisecond
 
 // small configures a three-second run on three in-memory nodes.
-func small(t *testing.T, faults ...string) Config {
+func small(t *testing.T, faults ...string) chaos.Config {
 	t.Helper()
-	cfg := Config{
-		Preset: Preset{Name: "test", About: "A small run.", Faults: faults, Duration: 3 * time.Second,
+	cfg := chaos.Config{
+		Preset: chaos.Preset{Name: "test", About: "A small run.", Faults: faults, Duration: 3 * time.Second,
 			Processes: [][]string{{"short", "long", "free", "keep", "set", "slot", "lead", "read"}, {"short", "long", "free", "set", "slot", "lead", "ticket", "any", "read-long"}}},
 		Nodes: testbed.Spec{Kind: testbed.Embedded, Nodes: 3}, TTL: 500 * ms, Seed: 1,
 		Worker:  func() *exec.Cmd { return exec.Command(os.Args[0], "worker") },
-		Command: "redlock chaos test", Notify: func(Event) {},
+		Command: "redlock chaos test", Notify: func(chaos.Event) {},
 	}
 	return cfg
 }
@@ -68,7 +68,7 @@ func TestRun(t *testing.T) {
 	cfg.Plain, cfg.Dir = false, t.TempDir()
 	var texts []string
 	samples := 0
-	cfg.Notify = func(e Event) {
+	cfg.Notify = func(e chaos.Event) {
 		if e.Text != "" {
 			texts = append(texts, e.Text)
 		}
@@ -76,7 +76,7 @@ func TestRun(t *testing.T) {
 			samples++
 		}
 	}
-	var r *Report
+	var r *chaos.Report
 	for try, again := 1, true; again; try++ {
 		var err error
 		if r, err = Run(t.Context(), cfg); err != nil {
@@ -106,7 +106,7 @@ func TestRun(t *testing.T) {
 	if _, err := os.Stat(filepath.Join(cfg.Dir, "index.html")); err != nil {
 		t.Error(err)
 	}
-	var saved Report
+	var saved chaos.Report
 	if text, err := os.ReadFile(filepath.Join(cfg.Dir, "report.json")); err != nil {
 		t.Error(err)
 	} else if err := json.Unmarshal(text, &saved); err != nil || saved.Verdict.Outcome != r.Verdict.Outcome {
@@ -122,8 +122,9 @@ func TestRun(t *testing.T) {
 // restarted.
 func TestInjectionsAreRecorded(t *testing.T) {
 	var said []string
-	r := &run{start: time.Now(), nodes: &testbed.Bed{}, history: &history.History{}, workers: []*testbed.Worker{{Name: "process 1"}},
-		hitWorkers: map[string]bool{}, faults: map[string]history.Fault{}, Config: Config{Notify: func(e Event) { said = append(said, e.Text) }}}
+	r := &run{Run: chaos.NewRun(chaos.Config{Notify: func(e chaos.Event) { said = append(said, e.Text) }}),
+		workers: []*testbed.Worker{{Name: "process 1"}}, hitWorkers: map[string]bool{}}
+	r.Bed = &testbed.Bed{}
 	kill, now := testbed.Fault{Kind: testbed.Kill, Target: "client"}, time.Now()
 	r.inject(testbed.Injection{Fault: kill, Client: r.findWorker(kill).Name, Started: now, Over: now})
 	if w := r.findWorker(kill); w != nil || !r.keysLeft {
@@ -133,9 +134,10 @@ func TestInjectionsAreRecorded(t *testing.T) {
 		i.Started, i.Active = now, now
 		r.inject(i)
 	}
-	f := r.faults[fmt.Sprint(testbed.Fault{}, 0*ms, []int{1}, "", now.UnixNano())]
-	if got := strings.Join(said, "; "); len(r.faults) != 3 || got != ": node 1; no such container" || f.Down || state([]history.Fault{f}, 2, time.Hour, up).Name != "unclear" {
-		t.Errorf("got %d faults, the last %+v, and events %q", len(r.faults), f, got)
+	faults := r.Injected()
+	f := faults[slices.IndexFunc(faults, func(f history.Fault) bool { return slices.Contains(f.Nodes, 2) })]
+	if got := strings.Join(said, "; "); len(faults) != 3 || got != ": node 1; no such container" || f.Down || !f.Failed || f.Ending != chaos.Forever {
+		t.Errorf("got %d faults, the last %+v, and events %q", len(faults), f, got)
 	}
 }
 
@@ -221,7 +223,7 @@ func TestReaderSeesChange(t *testing.T) {
 
 // The other revisions are assigned to every second process in rotation, and each needs at least one.
 func TestSeveralRevisions(t *testing.T) {
-	r := &run{Config: Config{Others: []Revision{{}, {Follows: true}}}}
+	r := &run{Run: chaos.NewRun(chaos.Config{Others: []chaos.Revision{{}, {Follows: true}}})}
 	for i, want := range []version{thisVersion, firstVersion, thisVersion, secondVersion, thisVersion, firstVersion} {
 		if got := r.version(i); got != want {
 			t.Errorf("process %d: got version %d, want %d", i+1, got, want)
@@ -258,7 +260,7 @@ func TestInterruptedRun(t *testing.T) {
 	cfg.Duration = time.Hour
 	var last *exec.Cmd
 	cfg.Worker = func() *exec.Cmd { last = exec.Command(os.Args[0], "worker"); return last }
-	cfg.Notify = func(e Event) {
+	cfg.Notify = func(e chaos.Event) {
 		if strings.HasPrefix(e.Text, "pause") {
 			_ = last.Process.Kill()
 			interrupt()
@@ -273,35 +275,36 @@ func TestInterruptedRun(t *testing.T) {
 	}
 }
 
-// Every preset can be planned for any seed, even for a short run.
-func TestPresets(t *testing.T) {
-	nodes, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Embedded, Nodes: 11, Proxied: true})
-	if err != nil {
-		t.Fatal(err)
+func TestTooFewSamplesAreInconclusive(t *testing.T) {
+	h := &history.History{Nodes: 1, Searches: []history.Search{{Node: 1}}}
+	if v := judge(h); v.Outcome != history.Unknown {
+		t.Errorf("without samples: got %+v", v)
 	}
-	defer nodes.Close()
-	for _, p := range Presets {
-		if p.Layout != testbed.Independent {
-			continue // these need real servers, and have no random faults
-		}
-		for seed := range uint64(100) {
-			length := p.Duration
-			if seed%2 == 1 {
-				length = 15 * time.Second
-			}
-			faults := p.plan(length, seed)
-			_, err := nodes.Plan(faults, length, seed)
-			clocks := p.Name == "clocks" && errors.Is(err, testbed.ErrUnsupported)
-			if err != nil && !clocks || len(faults) == 0 {
-				t.Errorf("%s for %v, seed %d: %d faults, %v", p.Name, length, seed, len(faults), err)
-			}
-		}
+	h.Searches[0].Keys = []string{"left"}
+	if got := checksSummary(judge(h)); got != "1 of 4 checks failed." {
+		t.Errorf("with a violation: got %q", got)
 	}
 }
 
-// An invalid revision is rejected rather than passed to git as an option.
-func TestBuildRefuses(t *testing.T) {
-	if _, err := Build(t.Context(), "--all"); err == nil || !strings.Contains(err.Error(), "revision --all: not found in this repository") {
-		t.Errorf("got %v", err)
+// With the library's defaults, a preset's faults last for the same number of TTLs, and each restart
+// wait is over before the next fault on a node with replicas.
+func TestDefaults(t *testing.T) {
+	for _, name := range []string{"sentinel", "cluster"} {
+		preset, _ := chaos.Find(name)
+		short, long := &run{Run: chaos.NewRun(chaos.Config{Preset: preset})}, &run{Run: chaos.NewRun(chaos.Config{Preset: preset, Defaults: true})}
+		short.complete()
+		long.complete()
+		if long.TTL != redlock.DefaultTTL || long.MaxTTL != redlock.DefaultMaxTTL || long.Duration != 5*short.Duration {
+			t.Errorf("%s: got the TTL %v and MaxTTL %v, for %v", name, long.TTL, long.MaxTTL, long.Duration)
+		}
+		for i, f := range long.Faults {
+			if f.Length/long.TTL != short.Faults[i].Length/short.TTL {
+				t.Errorf("%s: %s has become %s", name, short.Faults[i], f)
+			}
+			waits := long.CausesRestartWait(f.Kind)
+			if waits && i+1 < len(long.Faults) && f.Start+f.Length+long.RestartWait() > long.Faults[i+1].Start {
+				t.Errorf("%s: %s begins in the restart wait of %s", name, long.Faults[i+1], f)
+			}
+		}
 	}
 }

@@ -1,4 +1,4 @@
-package chaos
+package builtin
 
 import (
 	"context"
@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
-	"golang.org/x/sys/unix"
 
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
@@ -28,7 +28,7 @@ type task struct {
 	Process     int           // numbered from 1
 	Clients     []string      // names of actions, one for each client
 	FirstClient int           // number of the first client; clients are numbered across all processes
-	Start       time.Duration // when the run started, according to sharedClock
+	Start       time.Duration // when the run started, according to chaos.SharedClock
 	testbed.Route
 	TTL, MaxTTL time.Duration
 	Deployment  string
@@ -40,10 +40,8 @@ type task struct {
 	// unless it is testbed.CutOff.
 	Slowed bool
 	// Next is set for an operator process, which has no clients. It is the new list of nodes.
-	Next []string
-	// Janitor and Args select the helper processes in helper.go.
-	Janitor   bool     `json:",omitempty"`
-	Args, Env []string `json:",omitempty"`
+	Next    []string
+	Janitor bool `json:",omitempty"` // see chaos.Sweep
 }
 
 // message is what a worker sends. One field is set.
@@ -77,10 +75,7 @@ func Work(pipe *testbed.Pipe) (err error) {
 		return fmt.Errorf("receive the task: %w", err)
 	}
 	if w.Janitor {
-		return sweep(pipe)
-	}
-	if w.Args != nil {
-		return supervise(pipe, w.Args, w.Env)
+		return chaos.Sweep(pipe)
 	}
 	if w.Next != nil {
 		return w.operate(context.Background())
@@ -102,7 +97,7 @@ func Work(pipe *testbed.Pipe) (err error) {
 	defer w.storage.Close()
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
-	err = w.locker.Do(ctx, w.Prefix+processName(w.Process), func(context.Context, *redlock.Lease) error {
+	err = w.locker.Do(ctx, w.Prefix+chaos.ProcessName(w.Process), func(context.Context, *redlock.Lease) error {
 		return pipe.Send(message{Ready: true}) // now the connections are open
 	})
 	if err != nil {
@@ -132,14 +127,6 @@ func Work(pipe *testbed.Pipe) (err error) {
 	return nil
 }
 
-// sharedClock reads CLOCK_MONOTONIC, which all processes on this machine share, so that their leases can
-// be compared.
-func sharedClock() time.Duration {
-	var clock unix.Timespec
-	_ = unix.ClockGettime(unix.CLOCK_MONOTONIC, &clock) // every Unix has this clock
-	return time.Duration(clock.Nano())
-}
-
 // watchStalls reports whenever this process has not run for more than 200 ms, until ctx is done. A
 // client treats a node whose replies it read too late as down for a while, so each stall is extended by
 // grace.
@@ -147,18 +134,18 @@ func watchStalls(ctx context.Context, now func() time.Duration, process int, rep
 	for last := now(); ctx.Err() == nil; last = now() {
 		timing.Sleep(ctx, 50*time.Millisecond)
 		if at := now(); at-last > 200*time.Millisecond {
-			report(message{Stall: &history.Stall{Process: process, Span: history.Span{From: last, Until: at + grace}}})
+			report(message{Stall: &history.Stall{Process: process, Span: history.Span{From: last, Until: at + chaos.Grace}}})
 		}
 	}
 }
 
 // dial returns a locker with the run's settings. If link is not nil, its connections go through it.
 func (t task) dial(link *memory.Link) (*redlock.Locker, error) {
-	cfg := redlock.Config{Name: processName(t.Process), TTL: t.TTL, MaxTTL: t.MaxTTL, Deployment: t.Deployment, Logger: slog.New(slog.DiscardHandler)}
+	cfg := redlock.Config{Name: chaos.ProcessName(t.Process), TTL: t.TTL, MaxTTL: t.MaxTTL, Deployment: t.Deployment, Logger: slog.New(slog.DiscardHandler)}
 	if t.Plain {
 		cfg.Mode = redlock.Plain
 	}
 	return t.Route.Dial(link, cfg)
 }
 
-func (w *worker) now() time.Duration { return sharedClock() - w.Start }
+func (w *worker) now() time.Duration { return chaos.SharedClock() - w.Start }

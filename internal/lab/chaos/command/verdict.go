@@ -1,13 +1,13 @@
-package chaos
+package command
 
 import (
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"syscall"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
@@ -145,11 +145,11 @@ func (e *evidence) whyUntested(hits []Hit) string {
 
 // explain says why a fault did not count, and what to change.
 func (h Hit) explain() string {
-	key := quote(h.Key)
+	key := chaos.Quote(h.Key)
 	switch h.Effect {
 	case ShortWork:
 		return fmt.Sprintf("work on %s ends before a rival can take over, so a cut cannot make it overlap. Make it take longer than %s for this test, "+
-			"or run the instances as separate processes under paused-holder.", quote(h.Kind), report.Short(h.untilRival.Round(100*time.Millisecond)))
+			"or run the instances as separate processes under paused-holder.", chaos.Quote(h.Kind), report.Short(h.untilRival.Round(100*time.Millisecond)))
 	case NoRival:
 		text := fmt.Sprintf("no other client acquired %s after its holder's lease had expired. Run at least two instances that compete for the same keys.", key)
 		if h.Fault != testbed.Cut {
@@ -225,20 +225,10 @@ func quoteAll(keys []string) string {
 	const shown = 3
 	var quoted []string
 	for _, key := range keys[:min(shown, len(keys))] {
-		quoted = append(quoted, quote(key))
+		quoted = append(quoted, chaos.Quote(key))
 	}
 	if len(keys) > shown {
 		quoted = append(quoted, fmt.Sprintf("and %d more", len(keys)-shown))
 	}
 	return strings.Join(quoted, ", ")
-}
-
-// quote makes a key safe and short enough to display.
-func quote(key string) string { return strconv.Quote(shorten(key, 60)) }
-
-func shorten(text string, limit int) string {
-	if runes := []rune(text); len(runes) > limit {
-		return string(runes[:limit-1]) + "…"
-	}
-	return text
 }

@@ -1,4 +1,4 @@
-package chaos
+package command
 
 import (
 	"context"
@@ -18,11 +18,11 @@ import (
 
 // terminate asks the command to exit, and waits until alive is done or killDelay has elapsed. It reports
 // whether a service below a wrapper was killed by the signal instead of handling it.
-func (c *commandRun) terminate(alive context.Context, command int) (unhandled bool) {
+func (c *run) terminate(alive context.Context, command int) (unhandled bool) {
 	alive, cancel := context.WithTimeout(alive, killDelay)
 	defer cancel()
 	defer func() { <-alive.Done() }()
-	root, table := c.supervisor.cmd.Process.Pid, processTable()
+	root, table := c.supervisor.Cmd.Process.Pid, processTable()
 	services := servicesBelow(table, root)
 	if len(services) == 0 || slices.ContainsFunc(services, func(p process) bool { return p.pid == command }) {
 		_ = c.supervisor.Send(syscall.SIGTERM) // to the process group; the command may have just exited

@@ -1,4 +1,8 @@
-package chaos
+// Package command tests a user's command under faults.
+//
+// Package tap reveals who holds which key, aim.go and holder.go catch a holder, strike.go judges each
+// fault, and verdict.go decides the verdict.
+package command
 
 import (
 	"bufio"
@@ -7,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -15,13 +20,13 @@ import (
 	"sync"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/timing"
+	"github.com/quorumlock/quorumlock/redlock"
 )
-
-// This file runs a user's command under faults, in place of the built-in clients.
 
 const (
 	// firstFault is how long after the command's first lock a preset begins.
@@ -48,13 +53,16 @@ const (
 	hintDelay = 5 * time.Second
 )
 
-// commandRun is a run of the user's command, Config.Args.
-type commandRun struct {
-	*run
-	supervisor *helper
+// run is a run of the user's command, Config.Args.
+type run struct {
+	*chaos.Run
+	addrs      []string
+	supervisor *chaos.Helper
 	tap        *tap.Tap
-	result     Tested    // Output, Lines and lastLines are guarded by mu
-	strikes    []*strike // guarded by mu
+
+	mu      sync.Mutex // guards strikes, and the output in result
+	result  Tested
+	strikes []*strike
 
 	ownConnections         int // how many the tap had accepted before the command started
 	faultsStopped, exited  time.Time
@@ -65,25 +73,32 @@ type commandRun struct {
 	unreachable bool // a holder was not one of the command's processes
 }
 
-func (r *run) runCommand(ctx context.Context) (_ *Report, err error) {
-	c := &commandRun{run: r}
-	length := cmp.Or(r.Duration, horizon)
-	if err := c.configure(length); err != nil {
-		return nil, err
-	}
-	if r.nodes, err = r.open(ctx); err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, r.nodes.Close()) }()
-	plan, err := r.nodes.Plan(r.Faults, length, r.Seed)
+// Run runs cfg.Args under faults and returns the report. If ctx is canceled, it undoes the faults and
+// terminates the command. When it returns, everything that it started is gone.
+func Run(ctx context.Context, cfg chaos.Config) (_ *Report, err error) {
+	c := &run{Run: chaos.NewRun(cfg)}
+	dismiss, err := c.StartJanitor()
 	if err != nil {
 		return nil, err
 	}
-	if r.Preset.OneAtATime {
-		pace(plan)
+	defer dismiss()
+	length := cmp.Or(c.Duration, horizon)
+	if err := c.configure(length); err != nil {
+		return nil, err
 	}
-	r.addrs, r.history = r.nodes.Addrs(), &history.History{Nodes: len(r.nodes.Nodes())}
-	locker, err := r.task().dial(nil)
+	if err := c.Open(ctx); err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, c.Bed.Close()) }()
+	plan, err := c.Bed.Plan(c.Faults, length, c.Seed)
+	if err != nil {
+		return nil, err
+	}
+	if c.Preset.OneAtATime {
+		chaos.Pace(plan)
+	}
+	c.addrs, c.History = c.Bed.Addrs(), &history.History{Nodes: len(c.Bed.Nodes())}
+	locker, err := c.Bed.Route().Dial(nil, redlock.Config{TTL: c.TTL, MaxTTL: c.MaxTTL, Deployment: c.Deployment, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		return nil, err
 	}
@@ -93,7 +108,7 @@ func (r *run) runCommand(ctx context.Context) (_ *Report, err error) {
 	}
 	watching, stopWatching := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
-	watcher.Go(func() { r.watch(watching, locker) })
+	watcher.Go(func() { c.Watch(watching, locker) })
 	err = c.play(ctx, plan)
 	stopWatching()
 	watcher.Wait()
@@ -104,7 +119,7 @@ func (r *run) runCommand(ctx context.Context) (_ *Report, err error) {
 }
 
 // configure adapts the preset to a command, or explains why it does not apply.
-func (c *commandRun) configure(length time.Duration) error {
+func (c *run) configure(length time.Duration) error {
 	if _, err := exec.LookPath(c.Args[0]); err != nil {
 		return err
 	}
@@ -115,26 +130,26 @@ func (c *commandRun) configure(length time.Duration) error {
 	if i := slices.IndexFunc(c.Faults, needsBuiltInClients); i >= 0 {
 		return fmt.Errorf("fault %s does not apply to a command; use pause:holder, cut:holder, kill:holder or a fault that targets nodes", c.Faults[i])
 	}
-	if err := c.refuseLayout(); err != nil {
+	if err := c.RefuseLayout(); err != nil {
 		return err
 	}
-	c.MaxTTL = cmp.Or(c.MaxTTL, presetTTL)
+	c.MaxTTL = cmp.Or(c.MaxTTL, chaos.PresetTTL)
 	c.TTL = c.MaxTTL
-	preset := c.Preset.withTTL(c.MaxTTL + presetTTL - 1) // rounded up
+	preset := c.Preset.WithTTL(c.MaxTTL + chaos.PresetTTL - 1) // rounded up
 	preset.Sometimes = nil
-	all := preset.plan(length+time.Minute*time.Duration(preset.stretch), c.Seed)
+	all := preset.Plan(length+30*c.MaxTTL, c.Seed)
 	if preset.TestsWaits {
 		all = prolongFirst(all, longOutage)
 	}
 	if slices.ContainsFunc(all, needsBuiltInClients) {
-		c.say("skipping the faults in this preset that target the built-in clients")
+		c.Say("skipping the faults in this preset that target the built-in clients")
 	}
 	all = slices.DeleteFunc(all, func(f testbed.Fault) bool { return needsBuiltInClients(f) || f.OpenEnded() })
-	all, err := c.fitNodes(all)
+	all, err := c.FitNodes(all)
 	if err != nil {
 		return err
 	}
-	earliest := forever
+	earliest := chaos.Forever
 	for _, f := range all {
 		earliest = min(earliest, f.Start)
 	}
@@ -157,12 +172,24 @@ func (c *commandRun) configure(length time.Duration) error {
 	return nil
 }
 
+// prolongFirst makes the first of some repeating faults last at least that long the first time that it
+// occurs, and postpones the repetitions accordingly.
+func prolongFirst(faults []testbed.Fault, length time.Duration) []testbed.Fault {
+	first, rest := faults[0], slices.Clone(faults)
+	first.Length, first.Every = max(first.Length, length), 0
+	rest[0].Start += rest[0].Every
+	for i := range rest {
+		rest[i].Start += first.Length - faults[0].Length
+	}
+	return append([]testbed.Fault{first}, rest...)
+}
+
 func needsBuiltInClients(f testbed.Fault) bool {
 	return f.Kind == testbed.Nodes || f.HitsClient() && f.Target != "holder"
 }
 
 // play runs the command and the faults. When it returns, all of the command's processes are gone.
-func (c *commandRun) play(ctx context.Context, plan []testbed.Injection) error {
+func (c *run) play(ctx context.Context, plan []testbed.Injection) error {
 	c.ownConnections = c.tap.Activity().Connections
 	wait, err := c.startCommand()
 	if err != nil {
@@ -184,20 +211,20 @@ func (c *commandRun) play(ctx context.Context, plan []testbed.Injection) error {
 	defer stop()
 	context.AfterFunc(alive, stop)
 	if c.awaitFirstLock(running) {
-		c.say("the command took its first lock; starting faults")
+		c.Say("the command took its first lock; starting faults")
 		c.injectFaults(running, plan)
 		if running.Err() == nil {
-			c.say("--duration has elapsed; giving the command %v to exit", finishTime)
+			c.Say("--duration has elapsed; giving the command %v to exit", finishTime)
 			timing.Sleep(running, finishTime)
 		}
 	}
 	if alive.Err() == nil {
 		c.result.Terminated = true
-		c.say("sending SIGTERM to the command")
+		c.Say("sending SIGTERM to the command")
 		c.hasChildren = len(descendants(c.result.pid)) > 0
 		c.unhandled = c.terminate(alive, c.result.pid)
 	}
-	_ = c.supervisor.input.Close() // kills whatever is left
+	_ = c.supervisor.Input.Close() // kills whatever is left
 	<-alive.Done()
 	if end.Error != "" {
 		return fmt.Errorf("run the command: %s", end.Error)
@@ -208,7 +235,7 @@ func (c *commandRun) play(ctx context.Context, plan []testbed.Injection) error {
 
 // startCommand starts the command under a supervisor. wait blocks until the supervisor has exited and
 // all output has been relayed.
-func (c *commandRun) startCommand() (wait func(), err error) {
+func (c *run) startCommand() (wait func(), err error) {
 	log, err := os.Create(filepath.Join(c.Dir, "output.log"))
 	if err != nil {
 		return nil, err
@@ -217,9 +244,9 @@ func (c *commandRun) startCommand() (wait func(), err error) {
 	stderr, stderrEnd, err2 := os.Pipe()
 	defer stdoutEnd.Close()
 	defer stderrEnd.Close()
-	c.say("running the command; TTLs are capped at %v", c.MaxTTL)
+	c.Say("running the command; TTLs are capped at %v", c.MaxTTL)
 	if err = errors.Join(err1, err2); err == nil {
-		c.supervisor, err = c.startHelper(task{Args: c.Args, Env: c.environment()}, stdoutEnd, stderrEnd)
+		c.supervisor, err = c.StartHelper(task{Args: c.Args, Env: c.environment()}, stdoutEnd, stderrEnd)
 	}
 	closeAll := func() { _ = errors.Join(stdout.Close(), stderr.Close(), log.Close()) }
 	if err != nil {
@@ -230,7 +257,7 @@ func (c *commandRun) startCommand() (wait func(), err error) {
 	relays.Go(func() { c.relay(stdout, "stdout", log) })
 	relays.Go(func() { c.relay(stderr, "stderr", log) })
 	return func() {
-		_ = c.supervisor.cmd.Wait()
+		_ = c.supervisor.Cmd.Wait()
 		deadline := time.Now().Add(killDelay) // a process that could not be killed may still hold the pipes open
 		_ = errors.Join(stdout.SetReadDeadline(deadline), stderr.SetReadDeadline(deadline))
 		relays.Wait()
@@ -239,20 +266,20 @@ func (c *commandRun) startCommand() (wait func(), err error) {
 }
 
 // relay records and announces each line of one of the command's outputs.
-func (c *commandRun) relay(output io.Reader, stream string, log io.Writer) {
+func (c *run) relay(output io.Reader, stream string, log io.Writer) {
 	lines := bufio.NewReader(output)
 	for {
 		text, err := lines.ReadSlice('\n')
 		if len(text) > 0 {
 			c.mu.Lock()
-			line := Line{At: c.now(), Stream: stream, Text: string(text)}
+			line := chaos.Line{At: c.Now(), Stream: stream, Text: string(text)}
 			fmt.Fprintf(log, "%8.3fs %s\n", line.At.Seconds(), strings.TrimSuffix(line.Text, "\n"))
 			c.result.Lines++
 			c.result.Output = append(c.result.Output[max(0, len(c.result.Output)+1-keptLines):], line)
 			if last := &c.result.lastLines; !isLibraryLog(line.Text) {
 				*last = append((*last)[max(0, len(*last)+1-keptLastLines):], line)
 			}
-			c.Notify(Event{At: line.At, Output: &line})
+			c.Announce(chaos.Event{At: line.At, Output: &line})
 			c.mu.Unlock()
 		}
 		if err != nil && err != bufio.ErrBufferFull {
@@ -262,7 +289,7 @@ func (c *commandRun) relay(output io.Reader, stream string, log io.Writer) {
 }
 
 // awaitFirstLock reports whether the command took a lock before ctx was done.
-func (c *commandRun) awaitFirstLock(ctx context.Context) bool {
+func (c *run) awaitFirstLock(ctx context.Context) bool {
 	if c.Duration > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.Duration+startupTime)
@@ -270,9 +297,9 @@ func (c *commandRun) awaitFirstLock(ctx context.Context) bool {
 	}
 	defer time.AfterFunc(hintDelay, func() {
 		if c.connected() {
-			c.say("the command has connected, but has not taken a lock yet. %s", c.connectionAdvice(true))
+			c.Say("the command has connected, but has not taken a lock yet. %s", c.connectionAdvice(true))
 		} else {
-			c.say("the command has not connected to the nodes yet. %s", c.connectionAdvice(false))
+			c.Say("the command has not connected to the nodes yet. %s", c.connectionAdvice(false))
 		}
 	}).Stop()
 	for timing.Sleep(ctx, 20*time.Millisecond) {
@@ -285,11 +312,11 @@ func (c *commandRun) awaitFirstLock(ctx context.Context) bool {
 
 // connected reports whether the command has opened a connection to a node. Until the first fault, the
 // run and the servers keep using the connections that they already have.
-func (c *commandRun) connected() bool { return c.tap.Activity().Connections > c.ownConnections }
+func (c *run) connected() bool { return c.tap.Activity().Connections > c.ownConnections }
 
 // injectFaults repeats the plan until the run's duration is over or ctx is done, and undoes all faults.
-func (c *commandRun) injectFaults(ctx context.Context, plan []testbed.Injection) {
-	c.faultsStopped = time.Now().Add(cmp.Or(c.Duration, forever))
+func (c *run) injectFaults(ctx context.Context, plan []testbed.Injection) {
+	c.faultsStopped = time.Now().Add(cmp.Or(c.Duration, chaos.Forever))
 	if c.Duration > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.Duration)
@@ -297,7 +324,21 @@ func (c *commandRun) injectFaults(ctx context.Context, plan []testbed.Injection)
 	}
 	for ctx.Err() == nil {
 		next := time.Now().Add(cmp.Or(c.Duration, horizon))
-		_ = c.nodes.Inject(ctx, plan, c, c.inject) // c.inject records its errors
+		_ = c.Bed.Inject(ctx, plan, c, c.inject) // c.inject records its errors
 		timing.Sleep(ctx, time.Until(next)+time.Second)
 	}
 }
+
+// inject records the progress of an injection.
+func (c *run) inject(i testbed.Injection) {
+	var victim chaos.Victim
+	if hit, ok := i.Victim.(*strike); ok {
+		if victim.Client, victim.Key = hit.hold.Number, hit.hold.Key; hit.process != nil {
+			victim.Process = hit.process.Pid
+		}
+	}
+	c.Record(i, victim)
+}
+
+// Change implements [testbed.Clients]. A run with a command never changes the list of nodes.
+func (c *run) Change(context.Context, []int) error { return errors.ErrUnsupported }

@@ -1,8 +1,7 @@
-package chaos
+package command
 
 import (
 	"context"
-	"fmt"
 	"os"
 	"syscall"
 	"time"
@@ -33,11 +32,11 @@ const (
 //
 // Such a process is returned stopped. It is stopped before its hold is checked a second time, so that
 // it cannot release the lock between the check and the fault.
-func (c *commandRun) Find(ctx context.Context, fault testbed.Fault) (testbed.Victim, string) {
+func (c *run) Find(ctx context.Context, fault testbed.Fault) (testbed.Victim, string) {
 	patience := kindPatience
 	if fault.Adaptive {
 		timing.Sleep(ctx, time.Until(c.lastStrikeEnd().Add(recoveryTime)))
-		defer time.AfterFunc(searchTime, func() { c.say("%s:holder is still waiting for a holder", fault.Kind) }).Stop()
+		defer time.AfterFunc(searchTime, func() { c.Say("%s:holder is still waiting for a holder", fault.Kind) }).Stop()
 	} else {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, searchTime)
@@ -55,7 +54,7 @@ func (c *commandRun) Find(ctx context.Context, fault testbed.Fault) (testbed.Vic
 	return nil, ""
 }
 
-func (c *commandRun) lastStrikeEnd() time.Time {
+func (c *run) lastStrikeEnd() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(c.strikes) == 0 {
@@ -64,7 +63,7 @@ func (c *commandRun) lastStrikeEnd() time.Time {
 	return c.strikes[len(c.strikes)-1].ended
 }
 
-func (c *commandRun) newSearch(fault testbed.FaultKind, patience time.Duration) *search {
+func (c *run) newSearch(fault testbed.FaultKind, patience time.Duration) *search {
 	s := &search{fault: fault, began: time.Now(), patience: patience,
 		kindHits: map[string]int{}, keyHits: map[string]int{}, spared: map[*tap.Client]time.Time{}}
 	c.mu.Lock()
@@ -80,7 +79,7 @@ func (c *commandRun) newSearch(fault testbed.FaultKind, patience time.Duration) 
 }
 
 // tryStrike hits a holder if one is due. Otherwise it returns how long to wait before the next try.
-func (c *commandRun) tryStrike(s *search, fault testbed.Fault) (_ *strike, wait time.Duration) {
+func (c *run) tryStrike(s *search, fault testbed.Fault) (_ *strike, wait time.Duration) {
 	c.finding.Lock()
 	defer c.finding.Unlock()
 	t, found := s.next(time.Now(), c.tap.Kinds())
@@ -129,7 +128,7 @@ func (s *search) awaitsBlocking(pid int) bool {
 }
 
 // catch stops a process, and reports whether that happened during its hold. If not, it resumes it.
-func (c *commandRun) catch(hit *strike) bool {
+func (c *run) catch(hit *strike) bool {
 	holds := hit.Suspend() == nil
 	for deadline := time.Now().Add(transitTime); holds && time.Now().Before(deadline); {
 		time.Sleep(transitTime / 20)
@@ -144,7 +143,7 @@ func (c *commandRun) catch(hit *strike) bool {
 }
 
 // isStruck reports whether the client or process that hit aims at is dead, or in the middle of another fault.
-func (c *commandRun) isStruck(hit *strike) bool {
+func (c *run) isStruck(hit *strike) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, s := range c.strikes {
@@ -157,7 +156,7 @@ func (c *commandRun) isStruck(hit *strike) bool {
 }
 
 // await returns after d, or earlier if a new hold begins.
-func (c *commandRun) await(ctx context.Context, d time.Duration) {
+func (c *run) await(ctx context.Context, d time.Duration) {
 	select {
 	case <-ctx.Done():
 	case <-c.tap.Granted():
@@ -166,7 +165,7 @@ func (c *commandRun) await(ctx context.Context, d time.Duration) {
 }
 
 // processOf returns the descendant that a client runs in, or nil. c.finding must be held.
-func (c *commandRun) processOf(client *tap.Client) *os.Process {
+func (c *run) processOf(client *tap.Client) *os.Process {
 	connections := c.tap.Connections(client)
 	if len(connections) == 0 { // it has exited, and its process ID may have been reused
 		return nil
@@ -177,7 +176,7 @@ func (c *commandRun) processOf(client *tap.Client) *os.Process {
 	if c.processes == nil || len(c.processes) > 100 {
 		c.processes = map[*tap.Client]*os.Process{}
 	}
-	root := c.supervisor.cmd.Process.Pid
+	root := c.supervisor.Cmd.Process.Pid
 	candidates := descendants(root)
 	for _, conn := range connections {
 		if pid := connectedBy(conn, candidates); pid != 0 {
@@ -188,5 +187,3 @@ func (c *commandRun) processOf(client *tap.Client) *os.Process {
 	c.unreachable = true
 	return nil
 }
-
-func clientName(number int) string { return fmt.Sprint("client ", number) }

@@ -1,4 +1,4 @@
-package chaos
+package builtin
 
 import (
 	"context"
@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
@@ -55,7 +56,7 @@ func (c *client) member() workload.Member {
 
 func (c *client) spreadAs(ctx, stay context.Context, m workload.Member) {
 	if err := c.caller(ctx).Spread(stay, m); err != nil || stay.Err() == nil {
-		_ = c.pipe.Send(message{Trouble: fmt.Sprintf("Spread returned unexpectedly in %s: %v", processName(c.Process), err)})
+		_ = c.pipe.Send(message{Trouble: fmt.Sprintf("Spread returned unexpectedly in %s: %v", chaos.ProcessName(c.Process), err)})
 		<-ctx.Done()
 	}
 }
@@ -120,5 +121,5 @@ func (r *run) takeMember(m history.Member) {
 		return
 	}
 	delete(r.members, m.Client)
-	r.history.AddMember(m)
+	r.History.AddMember(m)
 }

@@ -1,4 +1,4 @@
-package chaos
+package command
 
 import (
 	"fmt"
@@ -9,17 +9,20 @@ import (
 	"testing"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
+const ms = time.Millisecond
+
 func moment(d time.Duration) time.Time { return time.Unix(1, 0).Add(d) }
 
 // A fault tests nothing if the command locks only before it, after the recovery, or on other nodes.
 func TestOnlyFaultsDuringLockingCount(t *testing.T) {
-	slow := []history.Fault{{Name: "slow", Nodes: []int{1}, Begin: 1000 * ms, Ending: 2000 * ms, Recovered: 2000*ms + grace}}
+	slow := []history.Fault{{Name: "slow", Nodes: []int{1}, Begin: 1000 * ms, Ending: 2000 * ms, Recovered: 2000*ms + chaos.Grace}}
 	for at, want := range map[time.Duration]int{900 * ms: 0, 1500 * ms: 1, 2100 * ms: 0} {
 		locking := []history.Span{{From: at, Until: at}}
 		if got := faultsWhileLocking(slow, locking, []int{0}); got != want || faultsWhileLocking(slow, locking, []int{1}) != 0 {
@@ -30,8 +33,8 @@ func TestOnlyFaultsDuringLockingCount(t *testing.T) {
 
 // For a command, kill-majority begins with one long outage, and then repeats the usual one.
 func TestFirstOutageOutlastsWaits(t *testing.T) {
-	preset, _ := Find("kill-majority")
-	c := commandRun{run: &run{Config: Config{Preset: preset, Args: []string{"true"}}}}
+	preset, _ := chaos.Find("kill-majority")
+	c := run{Run: chaos.NewRun(chaos.Config{Preset: preset, Args: []string{"true"}})}
 	if err := c.configure(time.Minute); err != nil {
 		t.Fatal(err)
 	}
@@ -141,7 +144,7 @@ func TestOneSignalPerProcess(t *testing.T) {
 	aim := func(pid int) *strike {
 		return &strike{hold: tap.Hold{Client: &tap.Client{}}, process: &os.Process{Pid: pid}}
 	}
-	c := commandRun{run: &run{}, strikes: []*strike{aim(1)}}
+	c := run{strikes: []*strike{aim(1)}}
 	if same, other := c.isStruck(aim(1)), c.isStruck(aim(2)); !same || other {
 		t.Errorf("got %v for the same process, and %v for another", same, other)
 	}
@@ -221,10 +224,10 @@ func TestConclusions(t *testing.T) {
 // The page begins with the command's own last lines, treats keys as text, and folds only the library's log.
 func TestCommandPage(t *testing.T) {
 	const key = "<b>\x1b[2J"
-	own := []Line{{Text: "2026/01/02 03:04:05 redlock: do \"k\": lease lost\n"}, {Text: "lost 3 updates\n"}}
-	r := &Report{Started: moment(0), Stopped: time.Second, History: &history.History{}, Tested: &Tested{
+	own := []chaos.Line{{Text: "2026/01/02 03:04:05 redlock: do \"k\": lease lost\n"}, {Text: "lost 3 updates\n"}}
+	r := &Report{Report: chaos.Report{Started: moment(0), Stopped: time.Second, History: &history.History{}}, Tested: &Tested{
 		holderFaults: true, lastLines: own, Keys: []KeyKind{{Pattern: key, Selected: true}}, Hits: []Hit{{Key: key, Kind: key}},
-		Output: append([]Line{
+		Output: append([]chaos.Line{
 			{Text: "2026/01/02 03:04:05 WARN redlock: lease lost key=k\n"}, {Text: `level=INFO msg="redlock: node is back"`}, {Text: `{"msg":"redlock: node is down"}`},
 		}, own...),
 	}}
@@ -313,5 +316,23 @@ func TestConnectedBy(t *testing.T) {
 	// The table is not read atomically, so it can miss a socket while others come and go.
 	if name := socketName(c); name != "" && name != fmt.Sprintf("socket:[%d]", inode) {
 		t.Errorf("got inode %d for %s", inode, name)
+	}
+}
+
+func TestOnlyDescendantsCanBeSignaled(t *testing.T) {
+	var pids []int
+	for range 2 {
+		cmd := exec.CommandContext(t.Context(), "sleep", "60")
+		if err := cmd.Start(); err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = cmd.Wait() })
+		pids = append(pids, cmd.Process.Pid)
+	}
+	if openDescendant(os.Getpid(), pids[0]) == nil {
+		t.Error("got no handle for a child")
+	}
+	if openDescendant(pids[0], pids[1]) != nil || openDescendant(pids[0], pids[0]) != nil {
+		t.Error("got a handle for a sibling, or for the root itself")
 	}
 }

@@ -1,0 +1,122 @@
+package builtin
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
+	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file chooses the worker that a fault hits, and records what the fault excuses.
+
+// Find implements [testbed.Clients] for the built-in clients.
+func (r *run) Find(_ context.Context, fault testbed.Fault) (testbed.Victim, string) {
+	if w := r.findWorker(fault); w != nil {
+		return w, w.Name
+	}
+	return nil, ""
+}
+
+// findWorker returns the operator, or the worker that the fault fits best. Workers of the first release
+// cannot be slowed down, and only those of this revision can be cut off.
+func (r *run) findWorker(fault testbed.Fault) *testbed.Worker {
+	if fault.Target == "operator" {
+		return r.operator.Load()
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var found *testbed.Worker
+	best := unfit
+	for _, i := range rand.Perm(len(r.workers)) {
+		w := r.workers[i]
+		unsupported := fault.Kind == testbed.Slow && r.version(i) == firstVersion || fault.Kind == testbed.Cut && r.other(i) != nil
+		if r.hitWorkers[w.Name] || unsupported {
+			continue
+		}
+		if fit := r.fit(fault, i+1); fit > best {
+			found, best = w, fit
+		}
+	}
+	if found != nil {
+		r.hitWorkers[found.Name] = true
+	}
+	return found
+}
+
+// How suitable a process is as the target of a fault.
+const (
+	unfit = iota
+	fits
+	fitsBest
+)
+
+// fit returns how well a fault fits a process. A holder is a process with a long-lived lock on a shared
+// key. For a kill, a reader is best, because the other readers continue while its lease expires. mu must
+// be held.
+func (r *run) fit(fault testbed.Fault, process int) int {
+	if fault.Target != "holder" {
+		return fits
+	}
+	fit := unfit
+	for _, a := range r.holding {
+		forLong := strings.HasPrefix(a.Keys[0], "long") || a.Keys[0] == "leader" || a.Spread
+		if a.Process != process || !forLong {
+			continue
+		}
+		if a.Shared && fault.Kind == testbed.Kill {
+			return fitsBest
+		}
+		fit = fits
+	}
+	return fit
+}
+
+// inject records the progress of an injection.
+func (r *run) inject(i testbed.Injection) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	// Process 0 is the operator.
+	process := 1 + slices.IndexFunc(r.workers, func(w *testbed.Worker) bool { return w.Name == i.Client })
+	f := r.Record(i, chaos.Victim{Process: process})
+	if i.Started.IsZero() {
+		return
+	}
+	over := !i.Over.IsZero()
+	if i.Until < r.Duration {
+		if i.Active.IsZero() {
+			r.endingFaults++
+		} else if over {
+			r.endingFaults--
+			ended := i.Over
+			if r.Nodes.Layout != testbed.Independent { // clients lock while an old master rejoins
+				ended = i.Stopping
+			}
+			if !i.Paced { // waiting for recovery must not prolong the run
+				r.end = max(r.end, ended.Sub(r.Start)+r.Duration-i.Until)
+			}
+		}
+	}
+	if !over {
+		return
+	}
+	r.History.Obstacles = append(r.History.Obstacles, obstaclesOf(i, f, r.CausesRestartWait(i.Fault.Kind))...)
+	if i.Error != "" {
+		return
+	}
+	delay, _ := time.ParseDuration(i.Fault.Value)
+	if i.Client != "" && (delay >= redlock.DefaultNodeTimeout || i.Fault.Kind == testbed.Cut) { // no node answered it in time
+		stall := history.Span{From: f.Begin, Until: f.Recovered + chaos.Grace}
+		r.History.Stalls = append(r.History.Stalls, history.Stall{Process: f.Process, Span: stall})
+	}
+	if i.Client != "" && i.Fault.Kind == testbed.Kill {
+		r.keysLeft = true // its keys expire
+	} else {
+		delete(r.hitWorkers, i.Client)
+	}
+}

@@ -1,0 +1,274 @@
+// Package builtin tests the lock itself, with built-in clients under faults.
+//
+// A run starts worker processes (see [Work]), injects faults, stops the workers, and scans the nodes for
+// leftover keys. Package history then checks the lock's guarantees.
+package builtin
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/alicebob/miniredis/v2"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
+	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/report"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/timing"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// busyRoundTrip is how long a healthy node may take to respond on a busy machine. A process that is
+// descheduled for longer than this reports a stall.
+const busyRoundTrip = 250 * time.Millisecond
+
+// run holds the state of one call to Run.
+type run struct {
+	*chaos.Run
+	prefix  string         // prepended to every key
+	working sync.WaitGroup // done when the workers have exited
+	stored  *node.Settings // the settings stored on the user's own nodes; nil for new nodes
+
+	operator atomic.Pointer[testbed.Worker] // the process that is changing the list of nodes, or nil
+
+	mu           sync.Mutex        // guards the fields below, and what the workers add to History
+	addrs        []string          // the nodes' current addresses, for new clients and operators
+	tasks        []task            // one per worker
+	workers      []*testbed.Worker // a killed worker may be replaced
+	holding      map[lease]history.Attempt
+	members      map[int]history.Member   // the current participants in Spread, by client
+	recent       []history.Attempt        // the attempts that finished since the last sample
+	hitWorkers   map[string]bool          // workers that are dead or under a fault
+	sampled      time.Duration            // time of the last sample
+	keysLeft     bool                     // a worker left keys behind, which will expire
+	endingFaults int                      // active faults that are planned to end before the run does
+	stopping     chan struct{}            // closed when the workers are told to stop
+	starting     map[*testbed.Worker]bool // replacements for killed workers that are not ready yet
+	end          time.Duration            // when the run ends; postponed if such a fault ends late
+}
+
+// Run executes a run and returns its report. If ctx is canceled, it undoes the faults, stops the clients
+// and checks the history so far. When it returns, everything that it started is gone.
+func Run(ctx context.Context, cfg chaos.Config) (_ *chaos.Report, err error) {
+	r := &run{
+		Run: chaos.NewRun(cfg), prefix: fmt.Sprintf("chaos/%08x/", rand.Uint32()), // two runs may use the same nodes
+		holding: map[lease]history.Attempt{}, hitWorkers: map[string]bool{},
+		stopping: make(chan struct{}), starting: map[*testbed.Worker]bool{}, members: map[int]history.Member{},
+	}
+	dismiss, err := r.StartJanitor()
+	if err != nil {
+		return nil, err
+	}
+	defer dismiss()
+	if r.OnOwnNodes() {
+		if err := r.readSettings(ctx); err != nil {
+			return nil, err
+		}
+	}
+	if err := r.complete(); err != nil {
+		return nil, err
+	}
+	if err := r.refuse(); err != nil {
+		return nil, err
+	}
+	if err := r.Open(ctx); err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, r.Bed.Close()) }()
+	plan, err := r.Bed.Plan(r.Faults, r.Duration, r.Seed)
+	if err != nil {
+		return nil, err
+	}
+	plan, fewest := r.firstNodes(plan)
+	if r.OnOwnNodes() {
+		chaos.Pace(plan)
+	}
+	observer := r.task()
+	observer.Plain = r.Plain && r.stored == nil // the deployment's own clients have restart waits
+	locker, err := observer.dial(nil)
+	if err != nil {
+		return nil, err
+	}
+	defer locker.Close()
+	if err := r.firstLock(ctx, locker); err != nil {
+		return nil, err
+	}
+	need := map[string]int{"availability": 1, "updates": 1}
+	maps.Copy(need, r.Preset.Need)
+	r.History = &history.History{Nodes: fewest, Plain: r.Plain, Drift: clock.Drift(r.TTL), Recovery: r.TTL + 2*redlock.DefaultNodeTimeout, Need: need}
+	r.History.Timeout, r.History.RoundTrip = redlock.DefaultNodeTimeout, busyRoundTrip
+	storage, err := miniredis.Run()
+	if err != nil {
+		return nil, err
+	}
+	defer storage.Close()
+	defer r.working.Wait()
+	if err := r.startWorkers(ctx, storage.Addr()); err != nil {
+		return nil, err
+	}
+	r.Say("running clients in %d processes for %v; %s planned", len(r.tasks), r.Duration, report.Count(len(plan), "fault"))
+	r.Say("TTL %v, MaxTTL %v, restart wait %s", r.TTL, r.MaxTTL, chaos.RestartWaitText(r.MaxTTL))
+	r.mu.Lock()
+	r.recent, r.sampled = nil, r.Now() // the first sample begins here
+	r.end = r.sampled + r.Duration
+	r.mu.Unlock()
+	injecting, heal := context.WithCancel(context.WithoutCancel(ctx))
+	defer heal()
+	var background sync.WaitGroup
+	background.Go(func() {
+		_ = r.Bed.Inject(injecting, plan, r, r.inject) // r.inject records its errors
+	})
+	background.Go(func() { r.Watch(injecting, locker) })
+	// A stall of this process affects all clients, because it runs the proxies and any in-memory nodes.
+	background.Go(func() { watchStalls(injecting, r.Now, 0, r.take) })
+	for timing.Sleep(ctx, 250*time.Millisecond) && !r.sample() {
+	}
+	stopped := r.Now()
+	if ctx.Err() != nil {
+		r.Trouble("the run was interrupted")
+	}
+	r.Say("stopping the clients and undoing the faults")
+	r.stopWorkers()
+	time.Sleep(100 * time.Millisecond) // so that clients unlock while the faults are still in effect
+	heal()
+	background.Wait()
+	r.working.Wait()
+	if r.keysLeft {
+		time.Sleep(r.TTL)
+	}
+	if why := r.Unrecovered(); why != "" && r.OnOwnNodes() {
+		r.Say("at the end of the run, %s", why)
+	}
+	if r.OnOwnNodes() && len(plan) > 0 && len(r.Injected()) == 0 {
+		r.Trouble("no fault was injected")
+	}
+	r.search(ctx)
+	r.finish(storage)
+	return r.report(stopped)
+}
+
+// complete fills in defaults.
+func (r *run) complete() error {
+	if r.Defaults {
+		r.TTL = redlock.DefaultTTL
+		r.Preset = r.Preset.WithTTL(r.TTL)
+	}
+	length := cmp.Or(r.Duration, r.Preset.Duration, 30*time.Second)
+	if r.Plain { // Plain mode has no list of nodes
+		r.Preset.Sometimes = nil
+	}
+	planned, err := r.FitNodes(r.Preset.Plan(length, r.Seed))
+	if err != nil {
+		return err
+	}
+	if r.Plain {
+		planned = slices.DeleteFunc(planned, isPlannedFailover)
+	}
+	r.Faults = append(planned, r.Faults...)
+	r.TTL = cmp.Or(r.TTL, chaos.PresetTTL)
+	if r.stored != nil {
+		r.TTL = min(r.TTL, r.stored.MaxTTL)
+	}
+	r.MaxTTL = max(r.TTL, r.MaxTTL)
+	if len(r.Existing.Addrs) == 0 {
+		r.MaxTTL = r.TTL // keeps the restart wait short
+		if r.Defaults {
+			r.MaxTTL = redlock.DefaultMaxTTL
+		}
+	} else if r.Duration == 0 { // the user's nodes have a longer restart wait
+		for i := range r.Faults {
+			f := &r.Faults[i]
+			if f.Every > 0 {
+				f.Every = max(f.Every, f.Length+r.RestartWait()+5*time.Second)
+			}
+			length = max(length, f.Start+f.Length+r.RestartWait()+10*time.Second)
+		}
+	}
+	r.Duration = length
+	if r.Preset.Processes == nil {
+		r.Preset.Processes = chaos.Usual
+	}
+	return nil
+}
+
+// refuse returns an error if the run is not possible.
+func (r *run) refuse() error {
+	if most := len(r.Preset.Processes) / 2; len(r.Others) > most {
+		return fmt.Errorf("too many revisions: the preset's %d processes can run at most %d besides the current one", len(r.Preset.Processes), most)
+	}
+	if err := r.RefuseLayout(); err != nil {
+		return err
+	}
+	if !r.Plain {
+		return nil
+	}
+	if slices.ContainsFunc(r.Faults, func(f testbed.Fault) bool { return f.Kind == testbed.Nodes && f.Start > 0 }) {
+		return errors.New("--plain does not support changing the list of nodes")
+	}
+	if slices.ContainsFunc(r.Faults, isPlannedFailover) {
+		return errors.New("--plain does not support planned-failover, because it has no restart wait to avoid; use the failover fault instead")
+	}
+	if r.Preset.Shows != "" {
+		return fmt.Errorf("preset %s uses %s, which --plain does not support", r.Preset.Name, r.Preset.Shows)
+	}
+	return nil
+}
+
+// firstLock waits until the nodes grant locks. New nodes do so immediately, but existing ones may be in
+// a restart wait.
+func (r *run) firstLock(ctx context.Context, locker *redlock.Locker) error {
+	if r.Bed.Kind() != "" {
+		if err := testbed.Patiently(ctx, locker.Init); err != nil {
+			return err
+		}
+	}
+	slow := time.AfterFunc(time.Second, func() {
+		r.Say("waiting up to %v for the nodes to grant locks", r.RestartWait())
+	})
+	defer slow.Stop()
+	ctx, cancel := context.WithTimeout(ctx, r.RestartWait()+4*redlock.DefaultNodeTimeout)
+	defer cancel()
+	if err := locker.Do(ctx, r.prefix+"first", func(context.Context, *redlock.Lease) error { return nil }); err != nil {
+		return fmt.Errorf("take a lock before injecting faults: %w", err)
+	}
+	health, _ := locker.Check(ctx)
+	if err := r.Bed.Complete(health); err != nil || !r.OnOwnNodes() || len(r.Faults) == 0 {
+		return err
+	}
+	return r.awaitAllNodes(ctx, locker)
+}
+
+// sample announces what happened since the last sample, and reports whether the run is over.
+func (r *run) sample() (over bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	now := r.Now()
+	s := chaos.Sample{Point: summary(r.recent), Length: now - r.sampled, Held: map[string]int{}}
+	s.At = r.sampled
+	s.Nodes = r.NodeStates(now)
+	for _, a := range r.holding {
+		for _, key := range a.Keys {
+			if a.Limit > 0 {
+				key += fmt.Sprint("/", a.Slot)
+			}
+			if !a.Own {
+				s.Held[key] = a.Client
+			}
+		}
+	}
+	r.recent, r.sampled = r.recent[:0], now
+	r.Announce(chaos.Event{At: now, Sample: &s})
+	return r.endingFaults == 0 && now >= r.end
+}
+
+func isPlannedFailover(f testbed.Fault) bool { return f.Kind == testbed.PlannedFailover }

@@ -1,0 +1,75 @@
+package chaos
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+
+	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+)
+
+// This file names faults, their targets and keys for people.
+
+// faultName names a fault without its target, which [Target] describes. The exceptions are a list of
+// nodes and the operator.
+func faultName(f testbed.Fault) string {
+	if f.Kind == testbed.Nodes || f.Target == "operator" {
+		return string(f.Kind) + " " + f.Target
+	}
+	return strings.TrimSpace(string(f.Kind) + " " + f.Value)
+}
+
+// FaultText describes a fault and its target.
+func FaultText(f *history.Fault) string {
+	if f.Process == 0 && f.Client == 0 && f.Nodes == nil {
+		return f.Name
+	}
+	return faultLabel(f) + ": " + Target(f)
+}
+
+// faultLabel returns a fault's name as people read it.
+func faultLabel(f *history.Fault) string {
+	return strings.Replace(f.Name, "kill empty", "kill and erase", 1)
+}
+
+// Target names what a fault hits: "node 3", "nodes 1, 4" or "process 2".
+func Target(f *history.Fault) string {
+	numbers := strings.Trim(strings.ReplaceAll(fmt.Sprint(f.Nodes), " ", ", "), "[]")
+	switch {
+	case f.Client != 0 && f.Process != 0:
+		return fmt.Sprintf("%s (%s)", ProcessName(f.Process), ClientName(f.Client))
+	case f.Client != 0:
+		return ClientName(f.Client)
+	case f.Process != 0:
+		return ProcessName(f.Process)
+	case len(f.Nodes) == 1:
+		return "node " + numbers
+	}
+	return "nodes " + numbers
+}
+
+// Holding names the key of a fault's victim, as the end of a sentence about the fault.
+func Holding(f *history.Fault) string {
+	if f.Key == "" {
+		return ""
+	}
+	return ", which holds " + Quote(f.Key)
+}
+
+// ProcessName names a worker by its number, or another process by its ID.
+func ProcessName(number int) string { return fmt.Sprintf("process %d", number) }
+
+// ClientName names one of a command's clients.
+func ClientName(number int) string { return fmt.Sprint("client ", number) }
+
+// Quote makes a key safe and short enough to display.
+func Quote(key string) string { return strconv.Quote(Shorten(key, 60)) }
+
+// Shorten truncates text to limit characters.
+func Shorten(text string, limit int) string {
+	if runes := []rune(text); len(runes) > limit {
+		return string(runes[:limit-1]) + "…"
+	}
+	return text
+}

@@ -160,7 +160,7 @@ func TestHooksSeeTheContextOnlyDuringTheCall(t *testing.T) {
 
 				tenants := make(chan any)
 				client.AddHook(hook{process: func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error {
-					if slices.Contains(cmd.Args(), "nx") {
+					if slices.Contains(cmd.Args(), "xx") {
 						during := ctx.Value(tenantKey{})
 						tenants <- during // blocks until the call has returned
 						tenants <- ctx.Value(tenantKey{})
@@ -176,24 +176,20 @@ func TestHooksSeeTheContextOnlyDuringTheCall(t *testing.T) {
 	}
 }
 
-// Check reports a hook before any lock, and one that was added after the first lock.
-func TestCheckNoticesLateHooks(t *testing.T) {
-	for _, locksFirst := range []bool{false, true} {
-		synctest.Test(t, func(t *testing.T) {
-			client := testutil.Client(t, testutil.Start(t, "a").Options("a")[0])
-			l := must(redlock.NewUniversal(client, redlock.Config{Logger: silent}))
-			defer l.Close()
-			testutil.Must(t, l.Init(t.Context()))
-			if locksFirst {
-				mustUnlock(t, mustLock(t, l, "k"))
-				must(l.Check(t.Context()))
-			}
-			client.AddHook(rewriting("set", 1, prefixed))
-			if got := must(l.Check(t.Context())).Nodes[0].Warning; !strings.Contains(got, "prod:") {
-				t.Errorf("got the warning %q", got)
-			}
-		})
-	}
+// The first lock notices a hook that was added after a Check at startup.
+func TestHookAddedAfterCheck(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := testutil.Client(t, testutil.Start(t, "a").Options("a")[0])
+		l := must(redlock.NewUniversal(client, redlock.Config{Logger: silent}))
+		defer l.Close()
+		testutil.Must(t, l.Init(t.Context()))
+		must(l.Check(t.Context()))
+		client.AddHook(rewriting("set", 1, prefixed))
+		mustUnlock(t, mustLock(t, l, "k"))
+		if got := must(l.Check(t.Context())).Nodes[0].Warning; !strings.Contains(got, "prod:") {
+			t.Errorf("got the warning %q", got)
+		}
+	})
 }
 
 // If Redis is down at the first lock, a later call repeats the probe.
@@ -251,6 +247,8 @@ func TestNewUniversal(t *testing.T) {
 				t.Errorf("%s: got %+v", name, health)
 			}
 			client.AddHook(rewriting("set", 1, prefixed))
+			l = must(redlock.NewUniversal(client, patient))
+			defer l.Close()
 			for _, n := range must(l.Check(t.Context())).Nodes {
 				if !strings.Contains(n.Warning, "prod:") {
 					t.Errorf("%s with a prefix: got %+v", name, n)
@@ -343,30 +341,13 @@ func TestKeysAreComparedAfterACanceledCall(t *testing.T) {
 	})
 }
 
-// setPrefix is a hook that prefixes the key of SET.
-type setPrefix struct{}
-
-func (setPrefix) DialHook(next redis.DialHook) redis.DialHook { return next }
-func (setPrefix) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
-	return next
-}
-
-func (setPrefix) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
-	return func(ctx context.Context, cmd redis.Cmder) error {
-		if cmd.Name() == "set" {
-			cmd.Args()[1] = fmt.Sprint("prod:", cmd.Args()[1])
-		}
-		return next(ctx, cmd)
-	}
-}
-
 // A Check at startup reports a hook that rewrites keys, even if the node is in another zone.
 func TestFirstCheckWarns(t *testing.T) {
 	for _, rtt := range []time.Duration{time.Millisecond, 5 * time.Millisecond, 10 * time.Millisecond} {
 		subtestInFakeTime(t, func(t *testing.T) {
 			to, _ := newRemoteSite(t, 1).options(rtt)
 			client := testutil.Client(t, to[0])
-			client.AddHook(setPrefix{})
+			client.AddHook(rewriting("set", 1, prefixed))
 			l, err := redlock.NewUniversal(client, redlock.Config{Logger: slog.New(slog.DiscardHandler)})
 			testutil.Must(t, err)
 			defer l.Close()
@@ -379,29 +360,52 @@ func TestFirstCheckWarns(t *testing.T) {
 	}
 }
 
-// A readiness probe that calls Check does not write to a node each time, even while another is down.
-func TestRepeatedCheckWritesNothing(t *testing.T) {
+// A readiness probe that calls Check adds nothing to the application's traces, even while a node is down.
+func TestRepeatedCheckRunsNoHooks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newRemoteSite(t, 3)
-		l, paths := s.process(redlock.Config{}, 20*time.Millisecond)
+		options, paths := newRemoteSite(t, 3).options(time.Millisecond)
 		paths[2].Begin(memory.Refusal)
-		var writes atomic.Int64
-		s.servers[0].Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
-			if cmd == "SET" && strings.Contains(args[0], "probe") && !slices.Contains(args, "xx") {
-				writes.Add(1)
-			}
-			return s.servers[0].Answer(c, cmd, args...)
-		})
-		for i := range 12 {
-			if i == 2 {
-				writes.Store(0)
-			}
-			_, err := l.Check(t.Context())
-			testutil.Must(t, err)
-			time.Sleep(time.Second)
+		var spans atomic.Int64
+		var clients []*redis.Client
+		for _, o := range options {
+			client := testutil.Client(t, o)
+			client.AddHook(hook{process: func(ctx context.Context, cmd redis.Cmder, next redis.ProcessHook) error {
+				spans.Add(1)
+				return next(ctx, cmd)
+			}})
+			clients = append(clients, client)
 		}
-		if writes.Load() > 0 {
-			t.Errorf("10 checks made %d writes", writes.Load())
+		l := must(redlock.New(clients, redlock.Config{Logger: silent}))
+		defer l.Close()
+		must(l.Check(t.Context()))
+		first := spans.Swap(0)
+		for range 20 {
+			time.Sleep(10 * time.Second)
+			must(l.Check(t.Context()))
+		}
+		if first == 0 || spans.Load() > 0 {
+			t.Errorf("got %d spans for the first check and %d for the others, want some and none", first, spans.Load())
 		}
 	})
+}
+
+// Each connection may cost a TLS handshake, so the comparison uses only the client's own.
+func TestComparisonOpensNoConnection(t *testing.T) {
+	for _, mode := range []redlock.Mode{redlock.Fenced, redlock.Plain} {
+		for _, rtt := range []time.Duration{time.Millisecond, 180 * time.Millisecond} {
+			subtestInFakeTime(t, func(t *testing.T) {
+				options, _ := newRemoteSite(t, 1).options(rtt)
+				var dials atomic.Int64
+				dial := options[0].Dialer
+				options[0].Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+					dials.Add(1)
+					return dial(ctx, network, addr)
+				}
+				mustLock(t, testutil.Locker(t, redlock.Config{Mode: mode}, options...), "k")
+				if time.Sleep(5 * time.Second); dials.Load() != 2 {
+					t.Errorf("%v, round trips of %v: got %d connections, want the locker's and the client's", mode, rtt, dials.Load())
+				}
+			})
+		}
+	}
 }

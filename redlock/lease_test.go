@@ -5,7 +5,6 @@ import (
 	"errors"
 	"runtime"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/quorumlock/quorumlock/redlock"
@@ -138,7 +137,6 @@ func TestExtendFarAway(t *testing.T) {
 			t.Fatal(err)
 		}
 		mustUnlock(t, first)
-		synctest.Wait() // Let the key probe finish. At this TTL, a renewal cannot wait for another request.
 		nodes.Slow(130 * time.Millisecond)
 		lease := mustLock(t, l, "k")
 		time.Sleep(5 * time.Second)

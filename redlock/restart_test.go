@@ -65,7 +65,6 @@ func TestSlowRoundIsConfirmed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, _ := startNodes(t, 3).process(t, redlock.Config{NodeTimeout: 3 * time.Second}, 300*time.Millisecond)
 		mustUnlock(t, mustLock(t, l, "warm up"))
-		time.Sleep(10 * time.Second) // The first lock starts the key check, and a call waits behind its requests.
 		began := time.Now()
 		lease, err := l.TryLock(t.Context(), "k")
 		if took := time.Since(began); err != nil || took != 1200*time.Millisecond {

@@ -177,7 +177,6 @@ func TestCommandOutlivesSlowNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := redlocktest.Start(t, 3)
 		r, steps := holding(t, nodes, redlock.DefaultTTL)
-		synctest.Wait() // The first lock starts background requests, which a renewal would queue behind.
 		nodes.Slow(time.Second)
 		for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(20 * ms) {
 			if left := r.lease.Left(); left <= steps[0].left {

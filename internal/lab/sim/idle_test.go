@@ -154,8 +154,6 @@ func (seen heapWalk) belowFields(v reflect.Value) (bytes uintptr) {
 	switch path := t.PkgPath(); {
 	case strings.HasSuffix(path, "/sim"), strings.HasSuffix(path, "/memory"): // Stop at the process's sockets.
 		return 0
-	case t.Name() == "givenClient", strings.HasSuffix(path, "/push"): // These lead to the application's pools.
-		return 0
 	case path == "sync/atomic" && strings.HasPrefix(t.Name(), "Pointer["): // Its first field is a [0]*T.
 		return seen.below(reflect.NewAt(t.Field(0).Type.Elem().Elem(), v.FieldByName("v").UnsafePointer()))
 	}

@@ -190,9 +190,8 @@ func TestNodes(t *testing.T) {
 // image. The log says what is missing.
 func TestBestTakesWhatIsThere(t *testing.T) {
 	t.Setenv("PATH", "")
-	if path, err := findRedis("redis-server"); err == nil {
-		t.Skip(path, " is found without PATH")
-	}
+	defer func(dirs []string) { redisDirs = dirs }(redisDirs)
+	redisDirs = nil
 	engine := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodPost { // such as a pull
 			t.Errorf("asked the engine for %s", r.URL)
@@ -206,7 +205,7 @@ func TestBestTakesWhatIsThere(t *testing.T) {
 	t.Setenv("QUORUMLOCK_REDIS_IMAGE", "")
 	var log strings.Builder
 	kind := Best(t.Context(), func(format string, args ...any) { fmt.Fprintf(&log, format+"\n", args...) })
-	if text := log.String(); kind != Embedded || !strings.Contains(text, "docker pull redis:7") || !strings.Contains(text, "redis-server is missing") {
+	if text := log.String(); kind != Embedded || !strings.Contains(text, "docker pull redis:7") || !strings.Contains(text, "redis-server is "+ErrMissing.Error()) {
 		t.Errorf("got %s nodes and the log %q", kind, text)
 	}
 	http.DefaultClient.CloseIdleConnections()

@@ -11,10 +11,7 @@ import (
 	"strings"
 )
 
-const (
-	modulePrefix = "github.com/quorumlock/quorumlock/"
-	retrySuffix  = ": trying again"
-)
+const modulePrefix = "github.com/quorumlock/quorumlock/"
 
 // testID names a test, or a whole package if Test is empty.
 type testID struct{ Package, Test string }
@@ -29,6 +26,7 @@ func compareIDs(a, b testID) int { return cmp.Compare(a.String(), b.String()) }
 type event struct {
 	testID
 	Action, Output string
+	Elapsed        float64 // in seconds
 }
 
 // report is an [io.Writer] that turns events back into text and remembers how each test went.
@@ -37,16 +35,16 @@ type report struct {
 	partial []byte // the input since the last newline
 
 	running  map[testID][]string // the output of unfinished tests
-	finished map[testID]bool     // passed or failed at least once
+	finished map[testID]float64  // the longest run that passed or failed, in seconds
 	failed   map[testID][]string
-	retried  map[testID][]string // one reason per retry
 	skipped  map[testID][]string // the reason for the last skip
+	targets  []event             // in the order in which they finished
 }
 
 func newReport(out io.Writer) *report {
 	return &report{
-		out: out, running: map[testID][]string{}, finished: map[testID]bool{},
-		failed: map[testID][]string{}, retried: map[testID][]string{}, skipped: map[testID][]string{},
+		out: out, running: map[testID][]string{}, finished: map[testID]float64{},
+		failed: map[testID][]string{}, skipped: map[testID][]string{},
 	}
 }
 
@@ -62,6 +60,8 @@ func (r *report) Write(p []byte) (int, error) {
 		switch {
 		case json.Unmarshal(line, &e) != nil || e.Action == "":
 			fmt.Fprintf(r.out, "%s\n", line)
+		case e.Action == "target":
+			r.targets = append(r.targets, e)
 		case e.Test == "":
 			r.onPackage(e)
 		default:
@@ -88,14 +88,11 @@ func (r *report) onTest(e event) {
 			return
 		}
 		r.running[id] = append(r.running[id], e.Output)
-		if why, retries := strings.CutSuffix(strings.TrimSpace(e.Output), retrySuffix); retries {
-			r.retried[id] = append(r.retried[id], why)
-		}
 		return
 	case "pass":
-		r.finished[id] = true
+		r.finished[id] = max(r.finished[id], e.Elapsed)
 	case "fail":
-		r.finished[id], r.failed[id] = true, nil
+		r.finished[id], r.failed[id] = max(r.finished[id], e.Elapsed), nil
 		fmt.Fprint(r.out, strings.Join(r.running[id], ""))
 	case "skip":
 		r.skipped[id] = lastMessage(r.running[id])
@@ -120,29 +117,6 @@ func (r *report) printUnfinished(matches func(testID) bool) {
 		if matches(id) {
 			fmt.Fprintf(r.out, "--- UNFINISHED: %v\n%s", id, strings.Join(r.running[id], ""))
 			delete(r.running, id)
-		}
-	}
-}
-
-// summarize prints any remaining output, and then the lists of tests.
-func (r *report) summarize() {
-	fmt.Fprintf(r.out, "%s", r.partial)
-	r.printUnfinished(func(testID) bool { return true })
-	maps.DeleteFunc(r.skipped, func(id testID, _ []string) bool { return r.finished[id] })
-	fmt.Fprintln(r.out)
-	if len(r.failed) > 0 {
-		r.list("Failed", r.failed)
-	}
-	r.list("Retried", r.retried)
-	r.list("Skipped", r.skipped)
-}
-
-func (r *report) list(title string, tests map[testID][]string) {
-	fmt.Fprintf(r.out, "%s tests: %d\n", title, len(tests))
-	for _, id := range slices.SortedFunc(maps.Keys(tests), compareIDs) {
-		fmt.Fprintf(r.out, "  %v\n", id)
-		for _, why := range tests[id] {
-			fmt.Fprintf(r.out, "      %s\n", why)
 		}
 	}
 }

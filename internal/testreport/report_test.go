@@ -5,6 +5,8 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 const sampleVariable = "QUORUMLOCK_TEST_SAMPLE"
@@ -16,12 +18,7 @@ func TestMain(m *testing.M) {
 	}
 	samples := []testing.InternalTest{
 		{Name: "TestQuiet", F: func(t *testing.T) { t.Log("nobody reads this") }},
-		{Name: "TestFlaky", F: func(t *testing.T) {
-			t.Run("case", func(t *testing.T) {
-				t.Log("too slow: trying again")
-				t.Log("still too slow: trying again")
-			})
-		}},
+		{Name: "TestStatistical", F: func(t *testing.T) { testutil.Slow(t) }},
 		{Name: "TestNeedsDocker", F: func(t *testing.T) { t.Skip("no Docker engine") }},
 		{Name: "TestLong", F: func(t *testing.T) {
 			if testing.Short() {
@@ -40,7 +37,7 @@ func TestReport(t *testing.T) {
 	r.Write([]byte("hello\n"))
 	for _, short := range []string{"-test.short=true", "-test.short=false"} {
 		cmd := exec.Command("go", "tool", "test2json", "-p", modulePrefix+"sample", os.Args[0], "-test.v=test2json", short)
-		cmd.Env, cmd.Stdout = append(os.Environ(), sampleVariable+"=1"), r
+		cmd.Env, cmd.Stdout = append(os.Environ(), sampleVariable+"=1", "QUORUMLOCK_SLOW_TESTS="), r
 		if err := cmd.Run(); err == nil {
 			t.Fatal("the sample tests passed")
 		}
@@ -48,6 +45,9 @@ func TestReport(t *testing.T) {
 	// This is all that go test reports about a test that crashes the process.
 	r.Write([]byte(`{"Action":"output","Package":"sample","Test":"TestCrashes","Output":"last words\n"}
 {"Action":"fail","Package":"sample"}
+{"Action":"pass","Package":"sample","Test":"TestSecond","Elapsed":700}
+{"Action":"pass","Package":"sample","Test":"TestFirst/parallel","Elapsed":900}
+{"Action":"target","Output":"lint","Elapsed":61}
 make says goodbye
 `))
 	r.summarize()
@@ -57,16 +57,21 @@ make says goodbye
 	for _, want := range []string{
 		"make says hello\n", "got 1, want 2\n", "--- FAIL: TestWrong", "--- UNFINISHED: sample TestCrashes\n", "last words\n",
 		"make says goodbye\n",
+		"Skipped tests: 1\n  sample TestNeedsDocker\n", ": no Docker engine\n", "check-all: 1\n",
+		"61 s  lint\n", "900.0 s  sample TestFirst\n", "700.0 s  sample TestSecond\n",
 		"Failed tests: 1\n  sample TestWrong\n",
-		"Retried tests: 1\n  sample TestFlaky/case\n", ": too slow\n", ": still too slow\n",
-		"Skipped tests: 1\n  sample TestNeedsDocker\n", ": no Docker engine\n",
 	} {
 		var found bool
 		if _, rest, found = strings.Cut(rest, want); !found {
 			t.Fatalf("%q is missing or out of order in:\n%s", want, got)
 		}
 	}
-	for _, unwanted := range []string{"nobody reads this", "TestLong", `"Action"`} {
+	for expected, want := range map[string]int{"": 1, "# sample TestNeedsDocker\n": 1, "# why\nsample TestNeedsDocker\n": 0} {
+		if got := r.unexpectedSkips(expected); len(got) != want {
+			t.Errorf("with the list %q: got the unexpected skips %q, want %d", expected, got, want)
+		}
+	}
+	for _, unwanted := range []string{"nobody reads this", "takes long", `"Action"`} {
 		if strings.Contains(got, unwanted) {
 			t.Errorf("%q is in:\n%s", unwanted, got)
 		}

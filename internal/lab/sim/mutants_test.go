@@ -13,6 +13,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 var mutate = flag.String("mutants", "", "break the library on purpose, in each way whose name contains this, or in \"all\"")
@@ -37,10 +39,10 @@ var mutants = slices.Concat(lockMutants, holdersMutants, nodesMutants, replicasM
 func TestMutants(t *testing.T) {
 	overlay := breakSources(t)
 	if *mutate == "" {
-		if !testing.Short() { // This would compile the library a second time after every edit.
+		if testutil.SlowTests() { // This compiles the library a second time.
 			build(t, overlay, "redlock")
 		}
-		t.Skip("every mutant fits the sources; to run them takes minutes: -mutants all")
+		return // Every mutant fits the sources. Running them is left to make mutants.
 	}
 	for _, m := range slices.Concat(mutants, inRandomFleets(), inSmallSimulations()) {
 		if *mutate != "all" && !slices.ContainsFunc(strings.Split(*mutate, ","), func(part string) bool { return strings.Contains(m.name, part) }) {

@@ -248,23 +248,18 @@ func TestCommandPage(t *testing.T) {
 	}
 }
 
-// A pass says so if the work was too short or too long for a pause to do harm, or if no fault could
-// reveal a missing fencing check.
+// A pass says so if the work was too short for a fault to hit it reliably, and that it did not test fencing.
 func TestCaveats(t *testing.T) {
 	for _, c := range []struct {
-		fault     testbed.FaultKind
-		typical   time.Duration
-		outlasted bool
-		want      string
+		typical time.Duration
+		fenced  bool
+		want    string
 	}{
-		{testbed.Cut, 3 * time.Second, false, "Fencing went untested"},
-		{testbed.Pause, ms, true, "may have missed it"}, {testbed.Pause, 5 * ms, true, ""},
-		{testbed.Pause, time.Minute, false, "No pause outlasted the work"},
+		{ms, false, "may have missed it"}, {5 * ms, false, ""}, {time.Second, true, "use stale-holder"},
 	} {
-		hit := Hit{Fault: c.fault, Effect: TakenOver, ttl: 2 * time.Second, outlasted: c.outlasted}
-		e := evidence{Tested: &Tested{Keys: []KeyKind{{Typical: c.typical, Takeovers: 1}}, Hits: []Hit{hit}}}
+		e := evidence{Tested: &Tested{Keys: []KeyKind{{Typical: c.typical, Takeovers: 1}}, Hits: []Hit{{Effect: TakenOver}}}, fenced: c.fenced}
 		if got := e.caveat(); !strings.Contains(got, c.want) || (got == "") != (c.want == "") {
-			t.Errorf("%s after %v: got %q, want %q", c.fault, c.typical, got, c.want)
+			t.Errorf("work of %v: got %q, want %q", c.typical, got, c.want)
 		}
 	}
 }

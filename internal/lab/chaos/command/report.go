@@ -64,7 +64,6 @@ type Hit struct {
 	Effect  Effect            `json:"effect"`
 
 	ttl        time.Duration
-	outlasted  bool          // see strike
 	takenOver  time.Duration // when another client acquired the key, or 0
 	untilRival time.Duration // how long after the start of the hold that was
 }
@@ -90,7 +89,7 @@ func (c *run) report(interrupted bool) (*Report, error) {
 	}
 	connected := c.connected()
 	e := evidence{
-		Tested: t, injected: len(h.Faults), troubles: h.Troubles, interrupted: interrupted,
+		Tested: t, fenced: activity.Library, injected: len(h.Faults), troubles: h.Troubles, interrupted: interrupted,
 		unhandled: c.unhandled, hasChildren: c.hasChildren, connected: connected, advice: c.connectionAdvice(connected),
 		unreachable: c.unreachable && len(c.processes) == 0, patterns: c.Keys, exited: c.exited.Sub(c.Start),
 		testsWaits: c.Preset.TestsWaits, outage: c.LongestOutage(c.exited.Sub(c.Start)), layout: c.Nodes.Layout,
@@ -114,7 +113,7 @@ func (c *run) hits(kinds []tap.Kind) (hits []Hit) {
 	for _, s := range c.strikes {
 		h := c.tap.Follow(s.hold)
 		hit := Hit{Fault: s.fault.Kind, At: s.began.Sub(c.Start), Key: h.Key, Kind: h.Kind, Client: h.Number,
-			Effect: s.effect(h, c.faultsStopped, c.exited), ttl: h.TTL, outlasted: s.outlasted}
+			Effect: s.effect(h, c.faultsStopped, c.exited), ttl: h.TTL}
 		if hit.Fault == testbed.Cut && hit.Effect == TakenOver && !outlastsLease(h, c.tap.Successors(h), typical[h.Kind]) {
 			hit.Effect = ShortWork
 		}

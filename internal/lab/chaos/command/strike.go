@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"os"
-	"slices"
 	"syscall"
 	"time"
 
@@ -26,9 +25,8 @@ type strike struct {
 	began   time.Time
 
 	// These fields are guarded by run.mu.
-	ended     time.Time // zero while the fault is in effect, and after a kill
-	outlasted bool      // a rival had finished its work when the process was resumed
-	died      bool      // the process was gone when it was to be resumed
+	ended time.Time // zero while the fault is in effect, and after a kill
+	died  bool      // the process was gone when it was to be resumed
 }
 
 func (s *strike) name() string {
@@ -43,10 +41,9 @@ func (s *strike) Kill() error    { return ignoreDone(s.process.Signal(syscall.SI
 func (s *strike) Suspend() error { return ignoreDone(s.process.Signal(syscall.SIGSTOP)) }
 
 func (s *strike) Resume() error {
-	rivalDone := s.rivalDone()
 	s.run.mu.Lock()
 	defer s.run.mu.Unlock()
-	s.ended, s.outlasted = time.Now(), rivalDone
+	s.ended = time.Now()
 	err := s.process.Signal(syscall.SIGCONT)
 	s.died = err != nil
 	return ignoreDone(err)
@@ -71,19 +68,9 @@ func ignoreDone(err error) error {
 	return err
 }
 
-const (
-	// rivalPatience is how long a pause waits for a rival to finish its work.
-	rivalPatience = 6 * time.Second
-	// idleTime is how long a key must be unused before a pause stops waiting for another rival.
-	idleTime = time.Second
-)
-
 // AwaitEnd waits for the fault's length, and then for a rival to take over the key and begin its work.
 // The presets leave enough time for a client that is waiting, but not for one that polls, or for another
 // library's longer TTL. A fault that turns out to have missed its hold ends early.
-//
-// A pause then also waits for the rival to finish, up to a limit. Otherwise, work that honors its context
-// would still be in progress when it is resumed, and would stop without attempting a stale write.
 func (s *strike) AwaitEnd(ctx context.Context) {
 	limit := s.fault.Length
 	if s.hold.TTL <= max(tap.LongestTTL, s.run.MaxTTL) {
@@ -94,37 +81,7 @@ func (s *strike) AwaitEnd(ctx context.Context) {
 		rivalIsWorking := !h.TakenOver.IsZero() && time.Since(h.TakenOver) > 5*workStart
 		elapsed := time.Since(s.began)
 		over := elapsed >= limit || rivalIsWorking && elapsed >= s.fault.Length
-		pausesForRival := s.fault.Kind == testbed.Pause && !h.TakenOver.IsZero()
-		switch {
-		case !h.Released.IsZero():
-			return
-		case !over:
-		case pausesForRival && s.rivalDone():
-			s.awaitGap(ctx)
-			return
-		case !pausesForRival || time.Since(h.TakenOver) >= rivalPatience:
-			return
-		}
-	}
-}
-
-// rivalDone reports whether another client has acquired and released the key since the fault began.
-func (s *strike) rivalDone() bool {
-	return slices.ContainsFunc(s.run.tap.Successors(s.hold), func(h tap.Hold) bool { return !h.Released.IsZero() })
-}
-
-// awaitGap waits until one more rival has finished its work, and keeps the next one from starting for a
-// moment. It gives up if the key is no longer in use.
-//
-// This is when a stale write does lasting harm. In the middle of a hold, the rival would overwrite it with
-// the right value. After only one hold, it may store the same value as the rival did, such as a count.
-func (s *strike) awaitGap(ctx context.Context) {
-	isRecent := func(h tap.Hold) bool { return time.Since(h.Until) < idleTime }
-	for deadline := time.Now().Add(rivalPatience); ctx.Err() == nil && time.Now().Before(deadline); {
-		waiting, cancel := context.WithTimeout(ctx, idleTime)
-		stalled := s.run.tap.StallRelease(waiting, s.hold.Key)
-		cancel()
-		if stalled || !slices.ContainsFunc(s.run.tap.Successors(s.hold), isRecent) {
+		if over || !h.Released.IsZero() {
 			return
 		}
 	}

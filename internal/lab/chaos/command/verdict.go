@@ -26,6 +26,7 @@ type evidence struct {
 	// other processes when it was terminated.
 	unhandled, hasChildren bool
 	connected              bool   // the command opened a connection to a node
+	fenced                 bool   // its locks have fencing tokens
 	advice                 string // shown if the command took no lock
 	unreachable            bool   // there were holders, but none was one of the command's processes
 	patterns               []string
@@ -186,7 +187,9 @@ func (e *evidence) caveat() (text string) {
 	if len(brief) > 0 {
 		text += fmt.Sprintf(" Work on %s takes less than %v, so the faults may have missed it; slow it down for a stricter test.", kindNames(brief), shortestWork)
 	}
-	text += e.fencingCaveat()
+	if e.fenced && len(e.Hits) > 0 {
+		text += " To test fencing, use stale-holder."
+	}
 	if e.testsWaits {
 		text += fmt.Sprintf(" Calls that wait for a lock for over %v went untested, because they outlast the outage.", e.outage.Truncate(time.Second))
 	}
@@ -194,22 +197,6 @@ func (e *evidence) caveat() (text string) {
 		text += fmt.Sprintf(" The command never released %s; if such keys are locks, they went untested.", kindNames(skipped))
 	}
 	return text
-}
-
-// fencingCaveat says where holder faults did not test fencing. That takes a stale write, and work that
-// honors its context attempts one only after a pause that has outlasted the work.
-func (e *evidence) fencingCaveat() string {
-	pauses := slices.DeleteFunc(slices.Clone(e.Hits), func(h Hit) bool { return h.Fault != testbed.Pause || h.Effect != TakenOver })
-	if len(e.Hits) > 0 && len(pauses) == 0 {
-		return " Fencing went untested: that requires paused-holder, and instances in separate processes."
-	}
-	untested := slices.DeleteFunc(slices.Clone(e.Keys), func(k KeyKind) bool {
-		return k.Takeovers == 0 || slices.ContainsFunc(pauses, func(h Hit) bool { return h.Kind == k.Pattern && h.outlasted })
-	})
-	if len(untested) == 0 {
-		return ""
-	}
-	return fmt.Sprintf(" No pause outlasted the work on %s, so fencing went untested if that work honors its context.", kindNames(untested))
 }
 
 func kindNames(kinds []KeyKind) string {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"flag"
 	"fmt"
-	"math/rand/v2"
 	"strings"
 	"testing"
 	"time"
@@ -12,14 +11,17 @@ import (
 	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-var crashes = flag.Int("crashes", 0, "have TestLeasesSurviveACrashedMaster count the results of this many crashes, without retrying")
+var crashes = flag.Int("crashes", 1, "how many crashes of each kind TestLeasesSurviveACrashedMaster causes")
 
 // With the manual's settings, leases with the default TTL survive an unplanned failover (R9). A split
 // vote among the Sentinels is the exception, because it delays the election by their failover-timeout.
 func TestLeasesSurviveACrashedMaster(t *testing.T) {
+	skipIfShort(t)
+	testutil.Slow(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
 		layout testbed.Layout
@@ -31,18 +33,12 @@ func TestLeasesSurviveACrashedMaster(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			try := func() (lost int, split bool) {
-				t.Run("crash", func(t *testing.T) { lost, split = crashUnderLeases(t, c.layout, c.crash) })
-				return lost, split
-			}
-			if *crashes == 0 {
-				prove(t, func() bool { lost, _ := try(); return lost == 0 })
-				return
-			}
 			for range *crashes {
-				if lost, split := try(); lost > 0 && !split {
-					t.Errorf("%d leases were lost without a split vote", lost)
-				}
+				t.Run("crash", func(t *testing.T) {
+					if lost, split := crashUnderLeases(t, c.layout, c.crash); lost > 0 && !split {
+						t.Errorf("%d leases were lost without a split vote", lost)
+					}
+				})
 			}
 		})
 	}
@@ -56,6 +52,7 @@ func crashUnderLeases(t *testing.T, layout testbed.Layout, crash func(*testbed.N
 	}
 	bed, cfg := start(t, spec), redlock.Config{Replicas: spec.Replicas()}
 	ready(t, bed.Addrs(), cfg)
+	random := testutil.Random(t)
 	var leases []*redlock.Lease
 	for i := range 10 {
 		key, taken := fmt.Sprint("key", i), layout != testbed.Cluster
@@ -68,7 +65,7 @@ func crashUnderLeases(t *testing.T, layout testbed.Layout, crash func(*testbed.N
 			t.Fatal("no server has the last shard")
 		}
 		leases = append(leases, lock(t, dial(t, bed.Addrs(), cfg), key))
-		time.Sleep(rand.N(redlock.DefaultTTL / 50)) // The crash meets every phase of renewal.
+		time.Sleep(time.Duration(random.Int64N(int64(redlock.DefaultTTL / 50)))) // The crash meets every phase of renewal.
 	}
 	each(t, bed, func(n *testbed.Node) error { return crash(n, t.Context()) }, 0)
 	var longest time.Duration // between two renewals

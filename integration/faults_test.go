@@ -3,6 +3,7 @@ package main
 import (
 	"os"
 	"os/exec"
+	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -31,10 +32,7 @@ func TestFaults(t *testing.T) {
 					if row.outage {
 						cfg.Duration, cfg.Preset.Need["outage"] = 4*time.Second, 1
 					}
-					prove(t, func() bool {
-						_, passed := play(t, cfg)
-						return passed
-					})
+					play(t, cfg)
 				})
 			}
 		})
@@ -87,9 +85,16 @@ func TestProtectedMode(t *testing.T) {
 	refused(t, dial(t, []string{addr}, brief), "DENIED Redis is running in protected mode")
 }
 
-// play runs a chaos test whose workers are processes of this test binary. It fails the test on a
-// safety violation, and reports whether every guarantee was exercised and all time limits were met.
-func play(t *testing.T, cfg chaos.Config) (report *chaos.Report, passed bool) {
+// playing limits the chaos runs to one per core. Their workers lock as fast as they can, so more runs
+// would starve each other and miss their time limits.
+var playing = make(chan struct{}, runtime.GOMAXPROCS(0))
+
+// play runs a chaos test whose workers are processes of this test binary. It fails the test unless every
+// guarantee was exercised and held.
+func play(t *testing.T, cfg chaos.Config) *chaos.Report {
+	skipIfShort(t)
+	playing <- struct{}{}
+	defer func() { <-playing }()
 	cfg.TTL, cfg.Seed, cfg.Notify = time.Second, 1, func(chaos.Event) {}
 	cfg.Worker = func() *exec.Cmd {
 		cmd := exec.Command(os.Args[0])
@@ -100,9 +105,9 @@ func play(t *testing.T, cfg chaos.Config) (report *chaos.Report, passed bool) {
 	missing(t, err)
 	for _, r := range report.Verdict.Results {
 		t.Logf("%-4s %-12s %s %v", r.Outcome, r.Name, r.Saw, r.Problems)
-		if r.Outcome == history.Fail && r.Samples > 0 && (r.Name == "exclusion" || r.Name == "fences" || r.Name == "updates") {
-			t.Errorf("%s: broken %d times", r.Name, r.Broken)
-		}
 	}
-	return report, t.Failed() || report.Verdict.Outcome == history.Pass
+	if report.Verdict.Outcome != history.Pass {
+		t.Errorf("got the verdict %s", report.Verdict.Outcome)
+	}
+	return report
 }

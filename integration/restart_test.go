@@ -45,21 +45,18 @@ func (s *site) restartAll(procedure string, byHand func(server *machine)) {
 	} else {
 		first, pods = without(s.zone(1), s.sentinels()), without(pods, s.zone(1))
 	}
-	// On an overloaded machine, redlock failover cannot complete its proof within the write pause.
-	prove(s.t, func() bool {
-		service := s.startService()
-		defer service.stop()
-		masters := s.masters()
-		for _, server := range first {
-			byHand(server)
-		}
-		passed := service.report("by hand")
-		s.rollOut(procedure, pods)
-		if procedure == restartCluster {
-			s.giveBack(masters)
-		}
-		return service.report("by a StatefulSet") && passed
-	})
+	service := s.startService()
+	defer service.stop()
+	masters := s.masters()
+	for _, server := range first {
+		byHand(server)
+	}
+	service.report("by hand")
+	s.rollOut(procedure, pods)
+	if procedure == restartCluster {
+		s.giveBack(masters)
+	}
+	service.report("by a StatefulSet")
 }
 
 // as returns the arguments for a [strings.Replacer] that puts m's address into the manual's commands.
@@ -433,8 +430,8 @@ func (v *service) serve(locker *redlock.Locker, key string) {
 	}
 }
 
-// report logs what has happened since the last report, and reports whether everything succeeded.
-func (v *service) report(how string) bool {
+// report logs what has happened since the last report, and fails the test unless everything succeeded.
+func (v *service) report(how string) {
 	v.site.t.Helper()
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -449,7 +446,8 @@ func (v *service) report(how string) bool {
 	if len(v.failures) > 0 {
 		v.site.logf("the first failure: %v", v.failures[0])
 	}
-	passed := v.requests > 0 && len(v.failures) == 0 && lost == 0
+	if v.requests == 0 || len(v.failures) > 0 || lost > 0 {
+		v.site.t.Errorf("the restart %s disturbed the service", how)
+	}
 	v.requests, v.failures, v.gap = 0, nil, 0
-	return passed
 }

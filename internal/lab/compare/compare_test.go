@@ -17,7 +17,7 @@ const (
 func repeat(samples ...sample) []sample { return slices.Repeat(samples, 40/len(samples)) }
 
 func TestVerdicts(t *testing.T) {
-	tradeoffs, err := parseTradeoffs("since abc\nreason On\nreason purpose.\ncells ^intended: lost\nlimit 2s\ncells ^limited")
+	tradeoffs, err := parseTradeoffs("since abc\nreason On\nreason purpose.\nlimit 100%\ncells ^intended: lost\nlimit 2s\ncells ^limited\nlimit 30% 2\ncells ^rare")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -37,6 +37,12 @@ func TestVerdicts(t *testing.T) {
 		{"intended", repeat(sample{duration: 1}), repeat(sample{lost: 1, duration: 5}), "1 intended, 1 unexplained"},
 		{"limited", repeat(sample{duration: 1}), repeat(sample{duration: 3}), "1 intended, 0 unexplained"},
 		{"limited", repeat(sample{duration: 1}), repeat(sample{duration: 3.5}), "0 intended, 1 unexplained"},
+		{"limited", repeat(sample{}), repeat(sample{lost: 1}), "0 intended, 1 unexplained"},
+		{"rare", repeat(sample{}), repeat(sample{lost: 1}, sample{}, sample{}, sample{}), "1 intended, 0 unexplained"},
+		{"rare", repeat(sample{}), repeat(sample{lost: 1}), "0 intended, 1 unexplained"},
+		{"rare", repeat(sample{"number of dials": 1}), repeat(sample{"number of dials": 3}), "1 intended, 0 unexplained"},
+		{"rare", repeat(sample{"number of dials": 1}), repeat(sample{"number of dials": 7}), "7.00, was 1.00"},
+		{"fails a few calls", repeat(sample{}), repeat(sample{"share of calls": 0.05}), "5%, was 0%"},
 		{"one unlucky run", []sample{{}}, []sample{{lost: 1}}, ""},
 		{"noisy", repeat(sample{duration: 0}, sample{duration: 8}), repeat(sample{duration: 1}, sample{duration: 10}), ""},
 	} {
@@ -51,9 +57,18 @@ func TestVerdicts(t *testing.T) {
 	}
 }
 
+func TestTradeoffsParse(t *testing.T) {
+	if _, err := parseTradeoffs(tradeoffsText); err != nil {
+		t.Error(err)
+	}
+	if _, err := parseTradeoffs("since abc\nreason Why.\ncells ."); err == nil {
+		t.Error("an entry without a limit was accepted")
+	}
+}
+
 // Whatever lines the file has, no cell is excused without a revision and a reason.
 func TestTradeoffsNeedAReason(t *testing.T) {
-	lines := []string{"since abc", "since", "reason Why.", "reason", "cells .", "cells (", "cells", "limit 1s", "limit", "# comment", "", "other", "since abc\r"}
+	lines := []string{"since abc", "since", "reason Why.", "reason", "cells .", "cells (", "cells", "limit 1s", "limit 5% 2", "limit %", "limit", "# comment", "", "other", "since abc\r"}
 	random := rand.New(rand.NewPCG(1, 2))
 	for range 2000 {
 		text := ""

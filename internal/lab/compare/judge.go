@@ -4,16 +4,10 @@ import (
 	"maps"
 	"math"
 	"slices"
-	"strings"
 )
 
 // sample is what the caller saw in one run of a cell, by measure. Less is better.
-//
-// A measure whose name begins with "seconds" is a duration, which is missing if the run never got
-// that far. Any other measure is 1 if something went wrong, and is missing otherwise.
 type sample map[string]float64
-
-func isDuration(measure string) bool { return strings.HasPrefix(measure, "seconds") }
 
 // difference is a measure that got worse in a cell. Old and New are means over all samples.
 type difference struct {
@@ -39,21 +33,12 @@ func judge(cell string, old, now []sample) (worse []difference) {
 		if before.count == 0 { // The result of the call has changed, which another measure shows.
 			continue
 		}
-		if growth := after.mean - before.mean; growth > tolerance(measure, before.mean) {
+		if growth := after.mean - before.mean; growth > unitOf(measure).tolerance(before.mean) {
 			isCertain := min(before.count, after.count) >= enoughSamples && growth > 4*math.Hypot(before.standardError, after.standardError)
 			worse = append(worse, difference{cell, measure, before.mean, after.mean, isCertain})
 		}
 	}
 	return worse
-}
-
-// tolerance returns by how much the mean of a measure may grow. Something may go wrong in 15% more of
-// the runs. A duration may grow by 100 ms plus a quarter, but by no more than 2 s.
-func tolerance(measure string, old float64) float64 {
-	if !isDuration(measure) {
-		return 0.15
-	}
-	return min(0.1+old/4, 2)
 }
 
 type summary struct {
@@ -64,7 +49,7 @@ type summary struct {
 func summarize(samples []sample, measure string) (s summary) {
 	var sum, squares float64
 	for _, one := range samples {
-		if value, ok := one[measure]; ok || !isDuration(measure) {
+		if value, ok := one[measure]; ok || unitOf(measure) != seconds {
 			s.count, sum, squares = s.count+1, sum+value, squares+value*value
 		}
 	}

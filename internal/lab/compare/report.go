@@ -56,11 +56,7 @@ func (r *report) print(w io.Writer, asJSON bool) {
 		if i == 0 || d.Cell != r.Unexplained[i-1].Cell {
 			fmt.Fprintln(w, d.Cell)
 		}
-		if isDuration(d.Measure) {
-			fmt.Fprintf(w, "    %s: %.2f, was %.2f\n", d.Measure, d.New, d.Old)
-		} else {
-			fmt.Fprintf(w, "    %s: in %.0f%% of the runs, was %.0f%%\n", d.Measure, 100*d.New, 100*d.Old)
-		}
+		fmt.Fprintf(w, "    %s: %s\n", d.Measure, unitOf(d.Measure).describe(d.Old, d.New))
 	}
 	fmt.Fprintf(w, "Of %s, worse than in %.12s: %d intended, %d unexplained.\n", text.Count(r.Cells, "cell"), r.Base, countCells(intended), countCells(r.Unexplained))
 	if len(r.Unexplained) > 0 {

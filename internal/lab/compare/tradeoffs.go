@@ -4,6 +4,7 @@ import (
 	_ "embed"
 	"fmt"
 	"regexp"
+	"strconv"
 	"strings"
 	"time"
 )
@@ -21,11 +22,32 @@ type tradeoff struct {
 // pattern selects the differences that a trade-off explains.
 type pattern struct {
 	cells *regexp.Regexp // matched against "CELL: MEASURE"
-	limit time.Duration  // the most by which a duration may grow
+	limit limit
+}
+
+// limit is the most by which the mean of a measure may grow. A unit that is missing may not grow.
+type limit map[unit]float64
+
+// parseLimit parses a list of durations, percentages and numbers.
+func parseLimit(text string) (limit, error) {
+	l := make(limit)
+	for word := range strings.FieldsSeq(text) {
+		digits, isPercentage := strings.CutSuffix(word, "%")
+		if d, err := time.ParseDuration(word); err == nil {
+			l[seconds] = d.Seconds()
+		} else if n, err := strconv.ParseFloat(digits, 64); err != nil {
+			return nil, fmt.Errorf("got the limit %q, want one such as 1.5s, 20%% or 2", word)
+		} else if isPercentage {
+			l[failure], l[share] = n/100, n/100
+		} else {
+			l[number] = n
+		}
+	}
+	return l, nil
 }
 
 func parseTradeoffs(text string) (all []tradeoff, _ error) {
-	var limit time.Duration
+	var limit limit
 	for i, line := range strings.Split(text, "\n") {
 		key, value, _ := strings.Cut(strings.TrimSpace(line), " ")
 		value = strings.TrimSpace(value)
@@ -33,17 +55,17 @@ func parseTradeoffs(text string) (all []tradeoff, _ error) {
 		switch last := len(all) - 1; {
 		case key == "" || strings.HasPrefix(key, "#"):
 		case key == "since" && value != "":
-			all, limit = append(all, tradeoff{since: value}), 0
+			all, limit = append(all, tradeoff{since: value}), nil
 		case key == "limit" && last >= 0:
-			limit, err = time.ParseDuration(value)
+			limit, err = parseLimit(value)
 		case key == "reason" && last >= 0:
 			all[last].reason = strings.TrimSpace(all[last].reason + " " + value)
-		case key == "cells" && value != "" && last >= 0 && all[last].reason != "":
+		case key == "cells" && value != "" && last >= 0 && all[last].reason != "" && len(limit) > 0:
 			var cells *regexp.Regexp
 			cells, err = regexp.Compile(value)
 			all[last].patterns = append(all[last].patterns, pattern{cells, limit})
 		default:
-			err = fmt.Errorf("got %q, want since REVISION, reason TEXT, limit DURATION and cells REGEXP, in that order", line)
+			err = fmt.Errorf("got %q, want since REVISION, reason TEXT, limit AMOUNT and cells REGEXP, in that order", line)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("tradeoffs.txt:%d: %w", i+1, err)
@@ -56,7 +78,7 @@ func parseTradeoffs(text string) (all []tradeoff, _ error) {
 func reasonFor(d difference, tradeoffs []tradeoff) string {
 	for _, t := range tradeoffs {
 		for _, p := range t.patterns {
-			isWithinLimit := !isDuration(d.Measure) || d.New-d.Old <= p.limit.Seconds()
+			isWithinLimit := d.New-d.Old <= p.limit[unitOf(d.Measure)]
 			if isWithinLimit && p.cells.MatchString(d.Cell+": "+d.Measure) {
 				return t.reason
 			}

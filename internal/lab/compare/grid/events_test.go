@@ -34,6 +34,14 @@ var events = slices.Concat([]event{
 	{name: "master loses its replicas", run: (*scene).isolateMaster, fits: hasReplicas},
 }, outages())
 
+// named returns the events with the given names.
+func named(all []event, names ...string) (some []event) {
+	for _, name := range names {
+		some = append(some, all[slices.IndexFunc(all, func(e event) bool { return e.name == name })])
+	}
+	return some
+}
+
 func hasMinority(s setup) bool { return s.nodes > 1 }
 func hasReplicas(s setup) bool { return s.cfg.Replicas > 0 }
 

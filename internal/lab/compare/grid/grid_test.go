@@ -50,14 +50,21 @@ func cells(full bool) (all []cell) {
 			for t, timing := range timings {
 				for o, operation := range operations {
 					c := cell{operation, event, timing, setup}
-					if isChosen := full || s == 0 || (s+e+t+o)%rotation == 0; isChosen && c.isPossible() {
+					if isChosen := full || s == 0 || (s+e+t+o)%rotation == 0; isChosen && c.isPossible() && (full || !c.isRedundant()) {
 						all = append(all, c)
 					}
 				}
 			}
 		}
 	}
-	return all
+	return slices.Concat(all, busyCells(), fleetCells())
+}
+
+// isRedundant reports whether other cells take the same paths through the library. A short packet loss
+// looks like a hang, and a long one like a dead path. A lease from TryLock is like one from Lock.
+func (c cell) isRedundant() bool {
+	return c.event.name == "packet loss for 300ms" || c.event.name == "packet loss for 40s" ||
+		(c.operation.name == "TryLock" && c.timing != beforeCall)
 }
 
 func (c cell) isPossible() bool {
@@ -120,13 +127,13 @@ func (silence) Printf(context.Context, string, ...any) {}
 // without an event, or because the events have no effect.
 func checkScenarios(t *testing.T) {
 	for _, c := range cells(false) {
-		if c.setup.name != setups[0].name {
+		if c.setup.name != setups[0].name && c.setup.name != "TLS" {
 			continue
 		}
 		switch {
 		case c.event.name == "nothing":
-			for measure := range c.sample(t, 0) {
-				if !strings.HasPrefix(measure, "seconds") {
+			for measure, value := range c.sample(t, 0) {
+				if value > 0 && !strings.HasPrefix(measure, "seconds") {
 					t.Errorf("%v: %s", c, measure)
 				}
 			}

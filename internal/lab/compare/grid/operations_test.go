@@ -15,6 +15,8 @@ type operation struct {
 	run func(ctx context.Context, s *scene) error
 	// prepare, if set, runs before the event can begin.
 	prepare func(ctx context.Context, s *scene)
+	// play, if set, replaces the whole scene, for an operation that consists of many calls.
+	play func(s *scene)
 
 	plain  bool // it works in Plain mode
 	noWork bool // it takes no lock, so an event can only begin before the call

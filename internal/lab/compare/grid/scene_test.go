@@ -34,6 +34,7 @@ type scene struct {
 	group    *memory.Group     // the servers of the only node, if it has replicas
 	networks []*memory.Network // from the process under test to each node
 	tokens   memory.Tokens
+	cpus     map[*memory.Node]*memory.CPU // only a fleet waits for them
 
 	locker      *redlock.Locker // the process under test
 	other       *redlock.Locker // a process that has a healthy network
@@ -49,9 +50,13 @@ type scene struct {
 }
 
 // play runs the cell inside a bubble, and returns what the program saw. In every measure, less is
-// better: it is either a number of seconds, or 1 for something that went wrong.
+// better: it is a number of seconds, a share, another number, or 1 for something that went wrong.
 func (c cell) play(t *testing.T, seed uint64) map[string]float64 {
 	s := &scene{cell: c, t: t, random: rand.New(rand.NewPCG(seed, 0)), key: keyPrefix + "key", seen: make(map[string]float64)}
+	if c.operation.play != nil {
+		c.operation.play(s)
+		return s.seen
+	}
 	s.start()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
@@ -78,8 +83,9 @@ func (c cell) play(t *testing.T, seed uint64) map[string]float64 {
 	return s.seen
 }
 
-// start creates the nodes and both processes, and lets the process under test open its connections.
-func (s *scene) start() {
+// startServers creates the nodes and the networks that lead to them.
+func (s *scene) startServers() {
+	s.cpus = make(map[*memory.Node]*memory.CPU)
 	s.t.Cleanup(func() { time.Sleep(time.Hour) }) // A bubble must outlive the timers of its goroutines.
 	s.tokens.Renew("first")
 	for i := range s.setup.nodes {
@@ -90,12 +96,17 @@ func (s *scene) start() {
 		s.group = memory.NewGroup(s.servers[0], s.newServer("replica-1:6379"), s.newServer("replica-2:6379"))
 	}
 	s.setRTT(s.setup.rtt)
-	s.locker = s.newLocker(func(i int) *memory.Network { return s.networks[i] })
+}
+
+// start creates the nodes and both processes, and lets the process under test open its connections.
+func (s *scene) start() {
+	s.startServers()
+	s.locker = s.newLocker(s.dialer)
 	if s.operation.setsUp {
 		return
 	}
 	ctx := s.t.Context()
-	s.other = s.newLocker(func(int) *memory.Network { return new(memory.Network) })
+	s.other = s.newLocker(func(i int) memory.Dialer { return s.dialerAcross(new(memory.Network), i) })
 	s.must(s.other.Init(ctx))
 	began := time.Now()
 	lease, err := s.locker.Lock(ctx, "first")
@@ -110,15 +121,23 @@ func (s *scene) start() {
 func (s *scene) newServer(addr string) *memory.Node {
 	server := memory.New(addr)
 	server.AcceptAnyLogin()
+	s.cpus[server] = new(memory.CPU)
 	s.t.Cleanup(server.Close)
 	return server
 }
 
-func (s *scene) newLocker(network func(node int) *memory.Network) *redlock.Locker {
+// dialer returns a dialer whose connections the event affects.
+func (s *scene) dialer(node int) memory.Dialer { return s.dialerAcross(s.networks[node], node) }
+
+func (s *scene) dialerAcross(network *memory.Network, node int) memory.Dialer {
+	return network.Dialer(func() *memory.Node { return s.masters()[node] })
+}
+
+func (s *scene) newLocker(dialer func(node int) memory.Dialer) *redlock.Locker {
 	var clients []*redis.Client
 	for i, server := range s.servers {
 		o := &redis.Options{
-			Addr: server.Name, Dialer: network(i).Dialer(func() *memory.Node { return s.masters()[i] }),
+			Addr: server.Name, Dialer: dialer(i),
 			MaintNotificationsConfig: &maintnotifications.Config{Mode: maintnotifications.ModeDisabled},
 		}
 		if s.event.name == renewal {
@@ -211,6 +230,16 @@ func (s *scene) recordLeftKey() {
 	s.record("seconds that the key stays locked", left[len(left)/2].Seconds())
 }
 
+func (s *scene) recordLost(leases []*redlock.Lease) {
+	lost := 0.0
+	for _, lease := range leases {
+		if lease.Err() != nil {
+			lost++
+		}
+	}
+	s.record("share of leases lost", lost/float64(len(leases)))
+}
+
 // recordCall records the result of a call and its duration. A call that succeeds may take longer than
 // one that used to fail, so each result has a duration of its own.
 func (s *scene) recordCall(name string, began time.Time, err error) {
@@ -247,6 +276,14 @@ func (s *scene) upTo(d time.Duration) time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return time.Duration(s.random.Int64N(int64(d)))
+}
+
+func (s *scene) mustLock(key string) *redlock.Lease {
+	ctx, cancel := context.WithTimeout(s.t.Context(), patience)
+	defer cancel()
+	lease, err := s.locker.Lock(ctx, key)
+	s.must(err)
+	return lease
 }
 
 func (s *scene) must(err error) {

@@ -1,0 +1,110 @@
+package grid
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/alicebob/miniredis/v2/server"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file adds the cells in which a fleet shares one node with TLS.
+
+const (
+	// slowerBy is how much slower the modeled server is than a real one. Each process therefore
+	// represents that many real processes.
+	slowerBy = 40
+	// These are a real server's CPU times.
+	handshakeCost = 2 * ms
+	commandCost   = 20 * time.Microsecond
+)
+
+func fleetCells() (all []cell) {
+	chosen := slices.Concat(
+		named(events, "nothing", "connection reset", "restart with data", "refusal for 1.5s", "dead path for 1.5s", "master crashes"),
+		[]event{
+			{name: "stall for 4s", run: func(s *scene) { time.Sleep(s.cpus[s.servers[0]].Queue(4 * time.Second)) }},
+			{name: "replicas stall for 2s", run: (*scene).stallReplicas, fits: hasReplicas},
+		})
+	for _, size := range []int{1000, 1500} {
+		holders := operation{name: fmt.Sprint(size, " holders"), play: func(s *scene) { s.playFleet(size / slowerBy) }}
+		for _, event := range chosen {
+			setup := setup{name: "TLS", nodes: 1, rtt: ms / 2, connectLimit: redlock.DefaultNodeTimeout}
+			if event.fits != nil {
+				setup.name, setup.cfg.Replicas = "TLS and 2 replicas", 2
+			}
+			all = append(all, cell{holders, event, duringWork, setup})
+		}
+	}
+	return all
+}
+
+// playFleet gives each of count processes one lease, and then runs the event.
+func (s *scene) playFleet(count int) {
+	s.startServers()
+	s.chargeForCommands()
+	var handshakes atomic.Int64
+	var leases []*redlock.Lease
+	for i := range count {
+		s.locker = s.newLocker(func(int) memory.Dialer { return s.withHandshake(s.dialer(0), &handshakes) })
+		if i == 0 {
+			s.must(s.locker.Init(s.t.Context()))
+		}
+		leases = append(leases, s.mustLock(fmt.Sprint("held/", i)))
+		time.Sleep(s.upTo(100 * ms))
+	}
+	time.Sleep(time.Second + s.upTo(time.Second))
+	handshakes.Store(0)
+	s.beginEvent()
+	time.Sleep(redlock.DefaultTTL + time.Second)
+	s.recordLost(leases)
+	s.record("number of handshakes per process", float64(handshakes.Load())/float64(count))
+	s.happening.Wait()
+}
+
+// chargeForCommands makes commands wait for their server's CPU.
+func (s *scene) chargeForCommands() {
+	for node, cpu := range s.cpus {
+		node.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+			switch cmd {
+			case "EVAL", "EVALSHA", "HELLO", "PING": // Scripts call the other commands too, and must not sleep.
+				time.Sleep(cpu.Queue(slowerBy * commandCost))
+			}
+			return node.Answer(c, cmd, args...)
+		})
+	}
+}
+
+// withHandshake adds a handshake to each dial. The server performs it even if the client gives up.
+func (s *scene) withHandshake(dial memory.Dialer, count *atomic.Int64) memory.Dialer {
+	return func(ctx context.Context, network, addr string) (net.Conn, error) {
+		cpu := s.cpus[s.masters()[0]]
+		c, err := dial(ctx, network, addr)
+		if err != nil {
+			return nil, err
+		}
+		count.Add(1)
+		if sleep(ctx, cpu.Queue(slowerBy*handshakeCost)); ctx.Err() != nil {
+			_ = c.Close()
+			return nil, ctx.Err()
+		}
+		return c, nil
+	}
+}
+
+// stallReplicas makes the replicas confirm nothing for 2 s. The master stays healthy.
+func (s *scene) stallReplicas() {
+	for _, replica := range s.group.Servers[1:] {
+		s.group.Stall(replica)
+	}
+	time.Sleep(2 * time.Second)
+	for _, replica := range s.group.Servers[1:] {
+		s.group.Follow(replica, s.group.Servers[0])
+	}
+}

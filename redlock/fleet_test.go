@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -24,9 +23,9 @@ import (
 
 // fleet is three in-memory nodes, with a record of the commands sent to the first.
 type fleet struct {
-	t      *testing.T
-	nodes  []*memory.Node
-	random *rand.Rand
+	t     *testing.T
+	nodes []*memory.Node
+	upTo  func(time.Duration) time.Duration
 
 	mu   sync.Mutex
 	cost fleetCost // guarded by mu
@@ -40,7 +39,7 @@ type fleetCost struct {
 }
 
 func newFleet(t *testing.T) *fleet {
-	f := &fleet{t: t, random: rand.New(rand.NewPCG(1, 2))}
+	f := &fleet{t: t, upTo: randomDurations(t)}
 	for i := range 3 {
 		f.nodes = append(f.nodes, memory.New(fmt.Sprintf("127.0.0.%d:6379", i+2)))
 		t.Cleanup(f.nodes[i].Close)
@@ -91,7 +90,7 @@ func (f *fleet) dial() *redlock.Locker {
 	var clients []*redis.Client
 	for _, n := range f.nodes {
 		link := &memory.Link{}
-		link.Slow(time.Duration(200+f.random.IntN(600))*time.Microsecond, 0)
+		link.Slow(200*time.Microsecond+f.upTo(600*time.Microsecond), 0)
 		client := redis.NewClient(&redis.Options{Addr: n.Name, Dialer: n.Dialer(link), PoolSize: 1, PipelinePoolSize: -1})
 		f.t.Cleanup(func() { _ = client.Close() })
 		clients = append(clients, client)
@@ -172,7 +171,7 @@ func TestFleetWaitsForSemaphore(t *testing.T) {
 			all.Go(func() {
 				for lease, err := s.Acquire(ctx); err == nil; lease, err = s.Acquire(ctx) {
 					locks.Add(1)
-					time.Sleep(100*time.Millisecond + rand.N(200*time.Millisecond))
+					time.Sleep(100*time.Millisecond + f.upTo(200*time.Millisecond))
 					_ = lease.Unlock(ctx)
 				}
 			})

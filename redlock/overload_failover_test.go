@@ -3,7 +3,6 @@ package redlock_test
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"net"
 	"slices"
 	"strings"
@@ -251,9 +250,11 @@ func (s *busySite) run(count int, spread time.Duration, work func(ctx context.Co
 		lockers[i] = s.process()
 		mustUnlock(s.t, mustLock(s.t, lockers[i], "connect"))
 	}
+	upTo := randomDurations(s.t)
 	for i, l := range lockers {
+		delay := upTo(spread)
 		all.Go(func() {
-			time.Sleep(rand.N(spread))
+			time.Sleep(delay)
 			work(ctx, l, i)
 		})
 	}

@@ -5,13 +5,11 @@ package docs
 import _ "embed"
 
 // Deploy is the text of deploy.md, followed by the setup pages that contain configuration files.
-var Deploy = overview + independentMasters + sentinel + cluster
+var Deploy = overview + sentinel + cluster
 
 var (
 	//go:embed deploy.md
 	overview string
-	//go:embed deploy/independent-masters.md
-	independentMasters string
 	//go:embed deploy/sentinel.md
 	sentinel string
 	//go:embed deploy/cluster.md

@@ -76,7 +76,7 @@ func (s *site) prepareOne(firstLock func(*step)) {
 }
 
 func prepareNewServer(s *site) {
-	s.prepareOne(func(st *step) { st.typed = true }) // The page allows skipping this step.
+	s.prepareOne(skipped)
 }
 
 // The server has data, and a lock in redsync's format. Both outlive the steps and a restart.
@@ -87,7 +87,7 @@ func prepareServerInUse(s *site) {
 	server.must("SET", "orders/theirs", "owner", "NX", "PX", time.Hour.Milliseconds())
 	s.prepareOne(func(st *step) {
 		output := st.run()
-		s.wantOutput(output, "docs/one-redis.md")
+		s.wantOutput(output, "ends by itself")
 		if strings.Contains(output, "redlock init") {
 			s.t.Errorf("the command recommends redlock init for a server that is in use:\n%s", output)
 		}
@@ -99,7 +99,7 @@ func prepareServerInUse(s *site) {
 	}
 }
 
-// The service starts first. Its error and its log both lead to the page, whose steps still work.
+// The service starts first. Its error and its log both say to wait, and the steps still work.
 func prepareAfterFirstErrors(s *site) {
 	s.setMaxTTL(oneRedisMaxWait)
 	log, err := os.Create(s.path("service.log"))
@@ -112,8 +112,8 @@ func prepareAfterFirstErrors(s *site) {
 	defer cancel()
 	_, err = locker.Lock(ctx, "orders/42")
 	s.wantOutput(fmt.Sprint(err), "no quorum ("+s.nodes[0].addr()+": new")
-	s.wantOutput(fmt.Sprint(err), "docs/one-redis.md")
-	s.wantOutput(read(s.t, log.Name()), "docs/one-redis.md")
+	s.wantOutput(fmt.Sprint(err), "ends by itself")
+	s.wantOutput(read(s.t, log.Name()), "ends by itself")
 	s.prepareOne(typed)
 }
 

@@ -31,15 +31,8 @@ func setReplicas(s *site) {
 
 func leaveReplicas(s *site) {
 	setReplicas(s)
-	s.follow("Move from a master with replicas to independent masters",
-		func(*step) { startEmpty(s.numbers(4, 5, 6)...) },
-		typed,
-		func(*step) {
-			s.config.Replicas = 0
-			s.giveAddresses(s.numbers(4, 5, 6))
-			crash(s.numbers(1, 2, 3)...)
-		},
-	)
+	s.change(4, 5, 6)
+	crash(s.numbers(2, 3)...)
 }
 
 // lowerReplicas lowers the setting after the replicas are already gone and locking is unavailable.

@@ -23,13 +23,14 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
 // movePage is the manual page whose steps these tests follow.
 const movePage = "../../docs/migrating.md"
 
-var moveMaxTTL = flag.Duration("move-max-ttl", 10*time.Second, "MaxTTL of the nodes in TestMoveFromRedsync; the library's default is 30s")
+var moveMaxTTL = flag.Duration("move-max-ttl", 11*time.Second, "MaxTTL of the nodes until the last step of a migration; the library's default is 30s")
 
 // These two functions also appear on that page.
 
@@ -51,6 +52,7 @@ func withLock(ctx context.Context, locker *redlock.Locker, key string, work func
 // A service under load migrates from redsync by following the manual. No request fails, and no two
 // requests hold the same key at once.
 func TestMoveFromRedsync(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	for name, way := range map[string]struct {
 		layout testbed.Layout
@@ -69,11 +71,8 @@ func TestMoveFromRedsync(t *testing.T) {
 				s.deploy(s.withBoth)
 			}
 			s.deploy(s.withThisLibrary)
-			s.stop()
-			t.Logf("%d requests: %d failed, %d overlapped", s.requests, s.failed.Load(), s.overlaps.Load())
-			if s.failed.Load() != 0 || s.overlaps.Load() != 0 {
-				t.Error("want no request that fails or overlaps")
-			}
+			s.lowerMaxTTL()
+			s.finish()
 			if way.layout != testbed.Cluster {
 				return
 			}
@@ -130,6 +129,7 @@ type service struct {
 	route     testbed.Route // for this library
 	own       []string      // the addresses, with the credentials that the service used before the migration
 	rename    string        // suffix for each key that this library locks
+	mode      redlock.Mode  // for instances deployed from now on
 	instances [3]atomic.Pointer[instance]
 	stop      func() // stops the load, and waits for requests in progress
 
@@ -174,6 +174,15 @@ func startService(t *testing.T, layout testbed.Layout) *service {
 	return s
 }
 
+// finish stops the load, and checks that no request failed or overlapped.
+func (s *service) finish() {
+	s.stop()
+	s.t.Logf("%d requests: %d failed, %d overlapped", s.requests, s.failed.Load(), s.overlaps.Load())
+	if s.failed.Load() != 0 || s.overlaps.Load() != 0 {
+		s.t.Error("want no request that fails or overlaps")
+	}
+}
+
 // serve handles one request.
 func (s *service) serve(by instance, key int) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
@@ -197,12 +206,29 @@ var sharedCommand = sync.OnceValues(func() ([]byte, error) {
 	return build.CombinedOutput()
 })
 
-// prepareNodes runs the manual's commands with the service's environment variables.
-func (s *service) prepareNodes() {
+// prepareNodes runs the first step of the rollout.
+func (s *service) prepareNodes() { s.run(blocksOfMove(s.t, "sh")[0]) }
+
+// lowerMaxTTL runs the last step of the rollout, and checks that it caps a longer TTL.
+func (s *service) lowerMaxTTL() {
+	s.run(blocksOfMove(s.t, "sh")[1])
+	err := s.locker().WithTTL(redlock.DefaultMaxTTL).Do(s.t.Context(), "orders/long", func(_ context.Context, lease *redlock.Lease) error {
+		if lease.TTL() != redlock.DefaultTTL {
+			return fmt.Errorf("got the TTL %v, want %v", lease.TTL(), redlock.DefaultTTL)
+		}
+		return nil
+	})
+	if err != nil {
+		s.t.Error(err)
+	}
+}
+
+// run runs the manual's commands with the service's environment variables.
+func (s *service) run(commands string) {
 	if out, err := sharedCommand(); err != nil {
 		s.t.Fatalf("%v\n%s", err, out)
 	}
-	shell := exec.CommandContext(s.t.Context(), "sh", "-ec", strings.Join(blocksOfMove(s.t, "sh"), ""))
+	shell := exec.CommandContext(s.t.Context(), "sh", "-ec", commands)
 	shell.Env = append(os.Environ(), "PATH="+scratch+":"+os.Getenv("PATH"), "REDLOCK_ADDRS="+strings.Join(s.route.Addrs, ","),
 		fmt.Sprint("REDLOCK_REPLICAS=", s.route.Replicas), fmt.Sprint("REDLOCK_MAX_TTL=", *moveMaxTTL))
 	if out, err := shell.CombinedOutput(); err != nil {
@@ -221,7 +247,7 @@ func (s *service) deploy(version func() instance) {
 func (s *service) withRedsync() instance {
 	rs := s.redsync()
 	return func(ctx context.Context, key string, work func(context.Context) error) error {
-		mutex := rs.NewMutex(key)
+		mutex := rs.NewMutex(key, redsync.WithExpiry(15*time.Minute)) // far longer than MaxTTL
 		if err := mutex.LockContext(ctx); err != nil {
 			return err
 		}
@@ -245,7 +271,7 @@ func (s *service) withThisLibrary() instance {
 }
 
 func (s *service) locker() *redlock.Locker {
-	locker, err := redlock.Dial(s.route.Addrs, redlock.Config{Replicas: s.route.Replicas, Logger: slog.New(slog.DiscardHandler)})
+	locker, err := s.route.Dial(nil, redlock.Config{Mode: s.mode, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		s.t.Fatal(err)
 	}

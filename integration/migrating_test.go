@@ -37,3 +37,18 @@ func TestTranslatedExpiry(t *testing.T) {
 		wantErr(t, forgotten.Unlock(t.Context()), redlock.ErrLost)
 	}
 }
+
+// The last step of a rollout leaves a single server durable, so it still needs no restart wait.
+func TestLowerMaxTTLOfOneRedis(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.setMaxTTL(shortTTL + time.Second)
+	s.nodes = s.machines[:1]
+	startEmpty(s.nodes...)
+	s.prepareOne(skipped)
+	s.exits(0, blocks(read(t, "../docs/migrating.md"), "sh")[1])
+	s.wantMaxTTL(shortTTL)
+	crash(s.nodes...)
+	boot(s.nodes...)
+	s.exits(0, "redlock run --no-wait orders/42 -- true")
+}

@@ -1,0 +1,133 @@
+package stale
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// The tests of packages redlocktest and tap cover the Injector with real clients.
+
+var (
+	grantKeys    = []string{node.MetaKey, fencesKey, waitingKey, tombstonesKey, "k"}
+	oldGrantKeys = []string{node.MetaKey, tombstonesKey, fencesKey, "k"}
+	heldKeys     = []string{node.MetaKey, fencesKey, "k"}
+	releaseKeys  = []string{tombstonesKey, waitingKey, "k"}
+)
+
+func newOwner() string { return protocol.NewOwnerID(protocol.NewProcess(), time.Now()) }
+
+func newInjector(limit time.Duration) *Injector {
+	return New(Config{Limit: limit, Count: func(string, int) {}})
+}
+
+func conn(node int) Conn { return Conn{Node: node, Majority: 2, Send: func([]string) {}} }
+
+func (in *Injector) grant(c Conn, owner string) *Exchange {
+	return in.Request(c, grantKeys, []string{protocol.Value(owner).Process(), "0", "", "0", "10000", "7", "5", owner})
+}
+
+func (in *Injector) held(c Conn, op, owner, operand string) *Exchange {
+	return in.Request(c, heldKeys, []string{"", "0", "7", op, "1", owner, operand, ""})
+}
+
+// No rival gets in before a majority has stored the holder's token, and the holder then gets no larger one.
+func TestTokensStayOrdered(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		in, holder := newInjector(0), newOwner()
+		late := in.grant(conn(2), holder)
+		in.grant(conn(0), holder).Reply([]int64{0}) // as proposed
+		in.grant(conn(1), holder).Reply([]int64{0, 6})
+		if len(in.grant(conn(0), newOwner()).Before) > 0 {
+			t.Error("the holder was evicted before its write-back")
+		}
+		in.held(conn(0), "write_back", holder, "6").Reply([]int64{0, 1})
+		if len(in.grant(Conn{Database: "1"}, newOwner()).Before) > 0 {
+			t.Error("the holder was evicted for a client of another database")
+		}
+		if len(in.grant(conn(0), newOwner()).Before) != 1 {
+			t.Error("the holder was not evicted")
+		}
+		if got := late.Reply([]int64{0, 9}); got[1] != 6 {
+			t.Errorf("a late grant: got %v", got)
+		}
+		for token, want := range map[string]int64{"6": succeeded, "9": 0} {
+			if got := in.held(conn(1), "write_back", holder, token).Reply([]int64{0, 0}); got[1] != want {
+				t.Errorf("a write-back of %s: got %v", token, got)
+			}
+		}
+	})
+}
+
+func TestLimitAndExpiry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		in, holder := newInjector(3*time.Second), newOwner()
+		in.Adopt(holder, []string{"k"}, 10*time.Second)
+		in.grant(conn(0), newOwner())
+		for _, want := range []int64{succeeded, 0} {
+			time.Sleep(2 * time.Second)
+			if got := in.held(conn(0), "extend", holder, "10000").Reply([]int64{0, 0}); got[1] != want {
+				t.Errorf("got %v, want %d", got, want)
+			}
+		}
+		time.Sleep(11 * time.Second)
+		if in.held(conn(0), "extend", holder, "10000"); len(in.holds)+len(in.keys) > 0 {
+			t.Errorf("%d holds and %d keys have outlived their TTL", len(in.holds), len(in.keys))
+		}
+	})
+}
+
+func TestReleasedLayouts(t *testing.T) {
+	owner := newOwner()
+	for _, c := range []struct {
+		keys       []string
+		args, want string
+	}{
+		{oldGrantKeys, `meta 0 p 7 OWNER 1000 5 {"since":1}`, "[{grant OWNER [k] 1s 5 p true}]"},
+		{oldGrantKeys, `p 0 meta 0 7 OWNER 1000 5 {}`, "[{grant OWNER [k] 1s 5 p false}]"},
+		{heldKeys[1:], `7 extend 1 OWNER 1000 -`, "[{extend OWNER [k] 1s 0  false}]"},
+		{releaseKeys, `0 p OWNER 1`, "[{release OWNER [k] 0s 0  false}]"},
+	} {
+		var got []string
+		for _, s := range parse(c.keys, strings.Fields(strings.Replace(c.args, "OWNER", owner, 1))) {
+			got = append(got, fmt.Sprintf("{%v %v %v %v %v %v %v}", s.op, s.owner, s.keys, s.ttl, s.token, s.process, s.queues))
+		}
+		if fmt.Sprint(got) != strings.Replace(c.want, "OWNER", owner, 1) {
+			t.Errorf("%s: got %v", c.args, got)
+		}
+	}
+}
+
+// Whatever the arguments and the reply, the Injector returns, and replaces only elements that exist.
+func TestArbitraryScripts(t *testing.T) {
+	seed := rand.Uint64()
+	t.Log("seed", seed)
+	random := rand.New(rand.NewPCG(seed, 0))
+	synctest.Test(t, func(t *testing.T) {
+		in := newInjector(0)
+		words := []string{"", "1", "2", "-1", "5000", "extend", "write_back", "detach", `{"keys":9}`, `{"keys":-1,"since":1}`,
+			newOwner(), newOwner(), protocol.ReaderID(newOwner()), protocol.ReservedPrefix}
+		for range 20_000 {
+			keys := [][]string{grantKeys, oldGrantKeys, heldKeys, releaseKeys}[random.IntN(4)]
+			keys = append(keys, "l")[:len(keys)+1-random.IntN(3)]
+			args, reply := make([]string, random.IntN(16)), make([]int64, random.IntN(4))
+			for i := range args {
+				args[i] = words[random.IntN(len(words))]
+			}
+			time.Sleep(10 * time.Millisecond)
+			if e := in.Request(conn(random.IntN(3)), keys, args); e != nil {
+				for at := range e.Reply(reply) {
+					if at >= len(reply) {
+						t.Fatalf("%q %q: replaced element %d of %d", keys, args, at, len(reply))
+					}
+				}
+			}
+		}
+	})
+}

@@ -1,0 +1,75 @@
+package redlocktest
+
+import (
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/stale"
+)
+
+// AllowStaleHolders makes the nodes grant a held key to a second Locker, with a higher fencing token,
+// without telling the first. The first lease stays valid, its context is not canceled, and Unlock
+// succeeds. To your storage, its holder looks like a process that was paused until its lease expired, so
+// only fencing keeps the data correct. This lasts until the test finishes; [Nodes.Heal] does not undo it.
+//
+// Use one Locker for each instance of the code under test, because goroutines that share a Locker still
+// exclude each other. In fake time, the work must sleep between its read and its write.
+// [Nodes.StaleHolders] tells you whether any leases overlapped.
+//
+// Code that retries a rejected write under a new lease makes progress, because some leases never become
+// stale: those that begin beside a stale one, the stale Locker's next one, and up to three more after each
+// overlap. To make short work overlap, the nodes may delay a grant by up to 45 ms.
+//
+// It applies to locks, read locks, LockAll, Elect and Spread, but not to semaphores, Once, tickets or Plain
+// mode. A stale lease cannot become a ticket: Detach returns [redlock.ErrLost].
+func (n *Nodes) AllowStaleHolders() {
+	n.allowStale.Do(func() {
+		injector := stale.New(stale.Config{
+			FirstLead: 500 * time.Microsecond,
+			Count:     func(_ string, delta int) { n.staleHolders.Add(int64(delta)) },
+		})
+		for i, server := range n.nodes {
+			conn := stale.Conn{Node: i, Majority: n.majority(), Send: server.Execute}
+			server.Intercept(func(keys, args []string) memory.ReplyEditor {
+				exchange := injector.Request(conn, keys, args)
+				if exchange == nil {
+					return nil
+				}
+				for _, command := range exchange.Before {
+					server.Execute(command)
+				}
+				return exchange.Reply
+			})
+		}
+		n.adoptLeases(injector)
+	})
+}
+
+// StaleHolders returns how many leases have overlapped a later one since [Nodes.AllowStaleHolders] was
+// called. If it returns 0, the test has not exercised fencing.
+func (n *Nodes) StaleHolders() int { return int(n.staleHolders.Load()) }
+
+func (n *Nodes) majority() int { return len(n.nodes)/2 + 1 }
+
+// adoptLeases tells the injector about the leases that are already held.
+func (n *Nodes) adoptLeases(injector *stale.Injector) {
+	ttls := map[string]time.Duration{}
+	for _, server := range n.nodes {
+		for _, key := range server.Keys() {
+			ttls[key] = max(ttls[key], server.TTL(key))
+		}
+	}
+	leases := map[string][]string{} // keys, by owner
+	for key := range ttls {
+		for owner, nodes := range n.Owners(key) {
+			if nodes >= n.majority() {
+				leases[owner] = append(leases[owner], key)
+			}
+		}
+	}
+	for owner, keys := range leases {
+		slices.Sort(keys)
+		injector.Adopt(owner, keys, ttls[keys[0]])
+	}
+}

@@ -1,0 +1,327 @@
+package redlocktest_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/quorumlock/quorumlock/redlock"
+	"github.com/quorumlock/quorumlock/redlock/fencing"
+	"github.com/quorumlock/quorumlock/redlock/redlocktest"
+)
+
+type acquire func(*redlock.Locker, context.Context, string) (*redlock.Lease, error)
+
+var (
+	lock     acquire = (*redlock.Locker).Lock
+	tryLock  acquire = (*redlock.Locker).TryLock
+	tryRLock acquire = (*redlock.Locker).TryRLock
+	lockAll  acquire = func(l *redlock.Locker, ctx context.Context, key string) (*redlock.Lease, error) {
+		return l.LockAll(ctx, "a", key, "z")
+	}
+	poll acquire = func(l *redlock.Locker, ctx context.Context, key string) (*redlock.Lease, error) {
+		for ; ; time.Sleep(3 * time.Millisecond) {
+			if lease, err := l.TryLock(ctx, key); !errors.Is(err, redlock.ErrHeld) {
+				return lease, err
+			}
+		}
+	}
+)
+
+func (a acquire) must(t *testing.T, l *redlock.Locker) *redlock.Lease {
+	t.Helper()
+	lease, err := a(l, t.Context(), "k")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return lease
+}
+
+func inFakeTime(t *testing.T, name string, test func(*testing.T)) {
+	t.Run(name, func(t *testing.T) { synctest.Test(t, test) })
+}
+
+func TestStaleHolderNoticesNothing(t *testing.T) {
+	for name, c := range map[string]struct {
+		holders []acquire
+		rival   acquire
+	}{
+		"writer, then writer":  {[]acquire{lock}, tryLock},
+		"writer, then reader":  {[]acquire{lock}, tryRLock},
+		"readers, then writer": {[]acquire{tryRLock, tryRLock}, tryLock},
+		"set, then one key":    {[]acquire{lockAll}, tryLock},
+		"one key, then set":    {[]acquire{lock}, lockAll},
+	} {
+		for _, allowedFirst := range []bool{true, false} {
+			inFakeTime(t, fmt.Sprint(name, " ", allowedFirst), func(t *testing.T) {
+				nodes := redlocktest.Start(t, 3)
+				if allowedFirst {
+					nodes.AllowStaleHolders()
+				}
+				var stale []*redlock.Lease
+				for _, holder := range c.holders {
+					stale = append(stale, holder.must(t, nodes.Locker(redlock.Config{})))
+				}
+				nodes.AllowStaleHolders()
+				rival := c.rival.must(t, nodes.Locker(redlock.Config{}))
+				time.Sleep(15 * time.Second) // longer than the TTL
+				for _, lease := range stale {
+					if err := errors.Join(lease.Err(), lease.Unlock(t.Context())); err != nil || lease.Fence() >= rival.Fence() {
+						t.Errorf("got the tokens %d and %d, and error %v", lease.Fence(), rival.Fence(), err)
+					}
+				}
+				third := nodes.Locker(redlock.Config{})
+				if _, err := third.TryLock(t.Context(), "k"); !errors.Is(err, redlock.ErrHeld) {
+					t.Errorf("the rival was displaced too: %v", err)
+				}
+				if err := rival.Unlock(t.Context()); err != nil || nodes.StaleHolders() != len(stale) {
+					t.Errorf("got %d stale holders, and error %v", nodes.StaleHolders(), err)
+				}
+				synctest.Wait()
+				if _, err := third.TryLockAll(t.Context(), "a", "k", "z"); err != nil {
+					t.Errorf("a key was left behind: %v", err)
+				}
+			})
+		}
+	}
+}
+
+func TestWhatNeverBecomesStale(t *testing.T) {
+	type hold func(context.Context, *redlock.Locker) error
+	try := func(ctx context.Context, l *redlock.Locker) error {
+		_, err := l.TryLock(ctx, "k")
+		return err
+	}
+	for name, c := range map[string]struct {
+		cfg    redlock.Config
+		shared bool
+		hold   hold
+	}{
+		"one Locker": {shared: true, hold: try},
+		"Plain mode": {cfg: redlock.Config{Mode: redlock.Plain}, hold: try},
+		"semaphore": {hold: func(ctx context.Context, l *redlock.Locker) error {
+			_, err := l.Semaphore("k", 1).TryAcquire(ctx)
+			return err
+		}},
+		"Once": {hold: func(ctx context.Context, l *redlock.Locker) error {
+			result := make(chan error, 2)
+			go func() {
+				result <- l.Once(ctx, "k", time.Second, func(ctx context.Context) error {
+					result <- nil
+					<-ctx.Done()
+					return nil
+				})
+			}()
+			return <-result
+		}},
+		"resumed ticket": {hold: func(ctx context.Context, l *redlock.Locker) error {
+			lease, err := l.TryLock(ctx, "k")
+			if err != nil {
+				return err
+			}
+			ticket, err := lease.Detach(ctx)
+			if err == nil {
+				_, err = l.Resume(ctx, ticket)
+			}
+			return err
+		}},
+	} {
+		inFakeTime(t, name, func(t *testing.T) {
+			nodes := redlocktest.Start(t, 3)
+			nodes.AllowStaleHolders()
+			first, second := nodes.Locker(c.cfg), nodes.Locker(c.cfg)
+			if c.shared {
+				second = first
+			}
+			if err := c.hold(t.Context(), first); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(3 * time.Second) // a few renewals
+			if err := c.hold(t.Context(), second); !errors.Is(err, redlock.ErrHeld) || nodes.StaleHolders() != 0 {
+				t.Errorf("got %d stale holders, and error %v", nodes.StaleHolders(), err)
+			}
+		})
+	}
+}
+
+// A stale holder still hears that its key is wanted, which Spread relies on, but cannot issue a ticket.
+func TestStaleHolderPassesItsKeyOn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 3)
+		nodes.AllowStaleHolders()
+		stale := lock.must(t, nodes.Locker(redlock.Config{}))
+		tryLock.must(t, nodes.Locker(redlock.Config{}))
+		select {
+		case <-stale.Wanted():
+		case <-time.After(5 * time.Second):
+			t.Error("the stale holder never heard of its rival")
+		}
+		if _, err := stale.Detach(t.Context()); !errors.Is(err, redlock.ErrLost) || nodes.StaleHolders() != 0 {
+			t.Errorf("got %d stale holders, and error %v", nodes.StaleHolders(), err)
+		}
+	})
+}
+
+func TestStaleLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 3)
+		nodes.AllowStaleHolders()
+		terms := make(chan uint64, 100)
+		for range 4 {
+			go nodes.Locker(redlock.Config{}).Elect(t.Context(), "leader", func(ctx context.Context, term uint64) error {
+				terms <- term
+				<-ctx.Done()
+				return nil
+			})
+		}
+		if time.Sleep(15 * time.Second); len(terms) != 2 {
+			t.Fatalf("got %d leaders, want 2", len(terms))
+		}
+		if first, second := <-terms, <-terms; first >= second {
+			t.Errorf("got the terms %d and %d", first, second)
+		}
+	})
+}
+
+// counter is a service's storage.
+type counter struct {
+	bug string
+
+	mu     sync.Mutex // guards the fields below
+	token  uint64
+	total  int
+	issued map[uint64]int // how many leases had each token
+}
+
+func (c *counter) access(lease *redlock.Lease, fenced bool, use func()) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if fenced && lease.Fence() < c.token {
+		return fencing.ErrStale
+	} else if fenced {
+		c.token = lease.Fence()
+	}
+	use()
+	return nil
+}
+
+func (c *counter) increment(lease *redlock.Lease, work time.Duration) error {
+	var read int
+	_ = c.access(lease, false, func() { c.issued[lease.Fence()]++ })
+	if err := c.access(lease, c.bug == "none", func() { read = c.total }); err != nil {
+		return err
+	}
+	if time.Sleep(work); c.bug == "trusts its lease" && lease.Err() != nil {
+		return lease.Err()
+	}
+	return c.access(lease, c.bug == "none" || c.bug == "fences only writes", func() { c.total = read + 1 })
+}
+
+// workload increments a counter count times in each goroutine of each Locker, and retries rejected writes.
+type workload struct {
+	acquire                           acquire
+	nodes, lockers, goroutines, count int
+	work                              time.Duration
+	fault                             func(*redlocktest.Nodes)
+}
+
+func (w workload) check(t *testing.T, bug string) {
+	nodes := redlocktest.Start(t, w.nodes)
+	nodes.AllowStaleHolders()
+	var lockers []*redlock.Locker
+	for range w.lockers {
+		lockers = append(lockers, nodes.Locker(redlock.Config{}))
+	}
+	if w.fault != nil {
+		w.fault(nodes)
+	}
+	c := &counter{bug: bug, issued: map[uint64]int{}}
+	var all sync.WaitGroup
+	for i := range w.lockers * w.goroutines {
+		all.Go(func() { w.serve(t, lockers[i%w.lockers], c) })
+	}
+	all.Wait()
+	want := w.lockers * w.goroutines * w.count
+	if (c.total == want) != (bug == "none") || nodes.StaleHolders() == 0 {
+		t.Errorf("got a total of %d after %d increments and %d stale holders", c.total, want, nodes.StaleHolders())
+	}
+	for token, leases := range c.issued {
+		if leases > 1 {
+			t.Errorf("%d leases had the token %d", leases, token)
+		}
+	}
+}
+
+func (w workload) serve(t *testing.T, locker *redlock.Locker, c *counter) {
+	for done, isRetry := 0, false; done < w.count; {
+		lease, err := w.acquire(locker, t.Context(), "k")
+		if err != nil {
+			t.Error(err)
+			return
+		}
+		if err = c.increment(lease, w.work); err == nil {
+			done++
+		} else if isRetry && w.goroutines == 1 {
+			t.Errorf("a retry failed too: %v", err)
+		}
+		isRetry = err != nil
+		if err := lease.Unlock(t.Context()); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+// Each fencing bug shows in the total. A correct service finishes, with unique tokens and no lock errors.
+func TestStaleHoldersRevealFencingBugs(t *testing.T) {
+	const ms = time.Millisecond
+	for _, bug := range []string{"none", "no fencing", "fences only writes", "trusts its lease"} {
+		for name, w := range map[string]workload{
+			"1 ms, once":     {lock, 3, 2, 1, 1, ms, nil},
+			"5 s, once":      {lock, 3, 2, 1, 1, 5 * time.Second, nil},
+			"queued":         {lock, 5, 6, 1, 5, ms, nil},
+			"one node":       {lock, 1, 3, 1, 5, ms, nil},
+			"shared Lockers": {lock, 3, 3, 4, 5, 30 * ms, nil},
+			"LockAll":        {lockAll, 3, 3, 1, 5, ms, nil},
+			"TryLock":        {poll, 3, 3, 1, 3, 10 * ms, nil},
+			"a node is down": {lock, 3, 3, 1, 5, ms, func(n *redlocktest.Nodes) { n.Disconnect(0) }},
+			"a node is slow": {lock, 3, 3, 1, 5, ms, func(n *redlocktest.Nodes) { n.Slow(3*ms, 0) }},
+		} {
+			inFakeTime(t, bug+"/"+name, func(t *testing.T) { w.check(t, bug) })
+		}
+		t.Run(bug+"/real time", func(t *testing.T) { workload{lock, 3, 3, 1, 25, ms, nil}.check(t, bug) })
+	}
+}
+
+// Waiters that are already queued send no requests, but become rivals too. Some stale holders finish before
+// their rivals and some after, which reveals a blind write without fencing.
+func TestQueuedRivalsFinishInEitherOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 3)
+		nodes.AllowStaleHolders()
+		const lockers = 12
+		results := make(chan error, lockers)
+		var c counter
+		for range lockers {
+			locker := nodes.Locker(redlock.Config{})
+			go func() {
+				results <- locker.Do(t.Context(), "k", func(_ context.Context, lease *redlock.Lease) error {
+					time.Sleep(100 * time.Millisecond)
+					return c.access(lease, true, func() {})
+				})
+			}()
+		}
+		late := 0
+		for range lockers {
+			if errors.Is(<-results, fencing.ErrStale) {
+				late++
+			}
+		}
+		if late == 0 || late >= nodes.StaleHolders() {
+			t.Errorf("%d of %d stale holders wrote after their rivals", late, nodes.StaleHolders())
+		}
+	})
+}

@@ -26,6 +26,8 @@ func main() {
 	flag.DurationVar(&s.hold, "hold", 0, "how long the work under a lock takes; 0 means no such work")
 	flag.BoolVar(&s.totalOnly, "total-only", false, "check only that the final counter includes every confirmed increment")
 	flag.DurationVar(&s.wait, "wait", 0, "how long skips-lock waits for the lock; 0 means one attempt")
+	flag.BoolVar(&s.unfenced, "unfenced", false, "use no fencing tokens, so that a twin depends on its context alone")
+	flag.IntVar(&s.count, "count", 0, "how many increments each instance must confirm within -for; 0 means as many as it can")
 	flag.BoolVar(&s.elects, "leader", false, "also elect a leader")
 	flag.DurationVar(&s.length, "for", 10*time.Second, "how long to run")
 	flag.StringVar(&s.storage.path, "storage", "", "run only one instance, on this existing file")

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log"
 	"sync"
 	"time"
@@ -11,14 +12,17 @@ import (
 )
 
 const (
-	noFencing      = "no-fencing"      // the storage does not check fencing tokens
-	ignoresContext = "ignores-context" // the work continues after its context is canceled
-	ignoresError   = "ignores-error"   // success is reported even if Do fails
-	skipsLock      = "skips-lock"      // the work runs without the lock on ErrNoQuorum
-	keepsLeading   = "keeps-leading"   // a leader continues after losing the election
+	noFencing        = "no-fencing"         // the storage does not check fencing tokens
+	fencesOnlyWrites = "fences-only-writes" // the read does not raise the storage's token
+	trustsContext    = "trusts-context"     // the work checks its lease before the write, instead of fencing
+	forgetsUnlock    = "forgets-unlock"     // an early return skips Unlock
+	ignoresContext   = "ignores-context"    // the work continues after its context is canceled
+	ignoresError     = "ignores-error"      // success is reported even if Do fails
+	skipsLock        = "skips-lock"         // the work runs without the lock on ErrNoQuorum
+	keepsLeading     = "keeps-leading"      // a leader continues after losing the election
 )
 
-var bugs = []string{noFencing, ignoresContext, ignoresError, skipsLock, keepsLeading}
+var bugs = []string{noFencing, fencesOnlyWrites, trustsContext, forgetsUnlock, ignoresContext, ignoresError, skipsLock, keepsLeading}
 
 // rest is the pause between two pieces of work, which keeps the services light on CPU.
 const rest = 40 * time.Millisecond
@@ -29,7 +33,9 @@ type service struct {
 	fixed        bool
 	hold, length time.Duration
 	wait         time.Duration
+	count        int
 	elects       bool
+	unfenced     bool
 	totalOnly    bool // see storage.check
 	storage      storage
 }
@@ -50,22 +56,39 @@ func (s service) run() error {
 	if s.elects {
 		election.Go(func() { s.campaign(running, locker) })
 	}
-	for ; s.hold > 0 && running.Err() == nil; time.Sleep(rest) {
-		err := s.handle(running, locker)
+	confirmed := 0
+	for request := 1; s.hold > 0 && running.Err() == nil; request++ {
+		err := s.handle(running, locker, request)
 		if err == nil {
+			confirmed++
 			s.storage.update(func(r *record) { r.confirmed++ })
 		} else if errors.Is(err, errStale) || errors.Is(err, redlock.ErrLost) {
 			log.Print(err)
 		}
+		if s.count == 0 {
+			time.Sleep(rest)
+		} else if confirmed == s.count {
+			stop()
+		}
+	}
+	if confirmed < s.count {
+		return fmt.Errorf("confirmed only %d of %d increments in %v", confirmed, s.count, s.length)
 	}
 	return nil
 }
 
 // handle serves one request. It returns nil to confirm that the counter was incremented.
-func (s service) handle(running context.Context, locker *redlock.Locker) error {
+func (s service) handle(running context.Context, locker *redlock.Locker, request int) error {
 	const key = "orders/42"
 	work := func(_ context.Context, lease *redlock.Lease) error {
 		return s.increment(lease.Context(context.Background()), lease.Fence()) // finishes during a shutdown
+	}
+	if isInvalid := request%5 == 0; isInvalid && s.bug == forgetsUnlock {
+		lease, err := locker.Lock(running, key)
+		if err == nil && s.fixed {
+			err = lease.Unlock(context.Background())
+		}
+		return errors.Join(errors.New("invalid request"), err)
 	}
 	if s.bug == skipsLock {
 		lock := locker.TryLock
@@ -88,21 +111,28 @@ func (s service) handle(running context.Context, locker *redlock.Locker) error {
 	return err
 }
 
-// increment reads the counter, works, and writes it back. The ignores-context service and its twin use no
+// increment reads the counter, works, and writes it back. The ignores-context service uses no
 // fencing tokens, which would hide the bug.
 func (s service) increment(ctx context.Context, token uint64) error {
-	if s.has(noFencing) || s.bug == ignoresContext {
+	if s.unfenced || s.has(noFencing) || s.has(trustsContext) || s.has(ignoresContext) {
 		token = 0
 	}
 	if s.has(ignoresContext) {
 		ctx = context.Background()
 	}
+	readToken := token
+	if s.has(fencesOnlyWrites) {
+		readToken = 0
+	}
 	var read uint64
-	if err := s.storage.access(token, func(r *record) { read = r.counter }); err != nil {
+	if err := s.storage.access(readToken, func(r *record) { read = r.counter }); err != nil {
 		return err
 	}
 	if err := sleep(ctx, s.hold); err != nil {
 		return err
+	}
+	if s.bug == trustsContext && redlock.FromContext(ctx).Left() <= 0 {
+		return redlock.ErrLost
 	}
 	return s.storage.access(token, func(r *record) { r.counter, r.writes = read+1, r.writes+1 })
 }
@@ -123,10 +153,10 @@ func (s service) campaign(running context.Context, locker *redlock.Locker) {
 	})
 }
 
-// act does something that only the current leader may do.
+// act does something that only the current leader may do. The twin's storage rejects an earlier term.
 func (s service) act(term uint64) {
 	s.storage.update(func(r *record) {
-		if term < r.term {
+		if term < r.term && (s.unfenced || !s.fixed) {
 			r.deposed++
 		}
 		r.term = max(r.term, term)

@@ -32,6 +32,7 @@ func TestSQL(t *testing.T) {
 			must(t, err)
 			t.Run("rows", d.testRows)
 			t.Run("raise", d.testRaise)
+			t.Run("stale holders", d.testStaleHolders)
 			t.Run("paused holder", d.testPausedHolder)
 			for name, s := range d.statements {
 				if !s.used {

@@ -5,18 +5,24 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/alicebob/miniredis/v2"
 	"github.com/redis/go-redis/v9"
 
+	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/fencing"
+	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
 func ExampleNewScript() {
 	server := miniredis.NewMiniRedis()
 	_ = server.Start()
 	defer server.Close()
-	client := redis.NewClient(&redis.Options{Addr: server.Addr()}) // must not be one of the lock's nodes
+	client := redis.NewClient(&redis.Options{Addr: server.Addr()}) // a durable server
 	defer client.Close()
 	ctx := context.Background()
 
@@ -74,4 +80,47 @@ func ExampleRead() {
 		return balance, err
 	}
 	_ = balanceOf
+}
+
+// The recipe for Redis in docs/fences.md loses no update to stale holders, and needs its fenced read.
+func TestRecipeWithStaleHolders(t *testing.T) {
+	get := fencing.NewScript(`return redis.call('GET', KEYS[1]) or 0`)
+	set := fencing.NewScript(`return redis.call('SET', KEYS[1], ARGV[1])`)
+	for _, fencesRead := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) {
+			client, keys := redlocktest.Start(t, 1).Clients()[0], []string{"balance/7"}
+			overlaps := depositThrice(t, func(ctx context.Context, lease *redlock.Lease) (err error) {
+				var balance int64
+				if fencesRead {
+					balance, err = get.Run(ctx, client, lease.Fence(), keys).Int64()
+				} else {
+					balance, err = client.IncrBy(ctx, keys[0], 0).Result()
+				}
+				if err != nil {
+					return err
+				}
+				time.Sleep(time.Second)
+				return set.Run(ctx, client, lease.Fence(), keys, balance+1).Err()
+			})
+			if got := client.Get(t.Context(), keys[0]).Val(); (got == "3") != fencesRead || overlaps == 0 {
+				t.Errorf("fenced read %v: got a balance of %s after %d overlaps", fencesRead, got, overlaps)
+			}
+		})
+	}
+}
+
+func depositThrice(t *testing.T, deposit func(context.Context, *redlock.Lease) error) (overlaps int) {
+	nodes := redlocktest.Start(t, 3)
+	nodes.AllowStaleHolders()
+	var instances sync.WaitGroup
+	for range 3 {
+		locker := nodes.Locker(redlock.Config{}) // one per instance
+		instances.Go(func() {
+			for errors.Is(locker.Do(t.Context(), "account/7", deposit), fencing.ErrStale) {
+				// Retry with a new lease.
+			}
+		})
+	}
+	instances.Wait()
+	return nodes.StaleHolders()
 }

@@ -9,7 +9,10 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/stale"
 )
 
 // This file relays the traffic of one connection.
@@ -17,7 +20,7 @@ import (
 // Connection is a TCP connection from a client to a proxy.
 type Connection struct{ Client, Proxy netip.AddrPort }
 
-// conn is a client's connection as the proxy sees it. Two goroutines relay between the client's
+// conn is a client's connection as the proxy sees it. Its goroutines relay between the client's
 // socket and a pipe, of which the proxy has the other end.
 type conn struct {
 	net.Conn // the proxy's end of the pipe
@@ -27,12 +30,20 @@ type conn struct {
 	node     int
 	relaying sync.WaitGroup
 
-	transaction *request   // the commands since MULTI; used only by relayRequests
-	process     func() int // the ID of the client's process, or 0
+	process func() int    // the ID of the client's process, or 0
+	resp3   atomic.Bool   // the client has sent HELLO 3, and the server has not rejected it
+	extra   chan []string // the tap's own commands; see [conn.send]
+	done    chan struct{} // closed when the client has stopped sending
+
+	writing     sync.Mutex    // guards the fields in this group
+	out         *bufio.Writer // writes to inner
+	transaction *request      // the commands since MULTI
+	database    string        // the argument of SELECT, or "" for database 0
+	opaque      bool          // the tap has stopped following the connection
 
 	// These fields are guarded by tap.mu.
 	client       *Client  // the client that sent the latest lock request
-	subscription []string // the command after which the tap stopped following the connection
+	subscription []string // the latest command that subscribed, or made the connection opaque
 
 	mu      sync.Mutex
 	pending []exchange // the commands that await a reply, oldest first; guarded by mu
@@ -40,10 +51,20 @@ type conn struct {
 
 // exchange is what to do with the reply to a command.
 type exchange struct {
-	request *request // nil for most commands
-	probes  int      // how many more replies follow
-	last    bool     // from here on, replies do not correspond to commands
+	request *request        // nil for most commands
+	probes  int             // how many more replies follow
+	last    bool            // from here on, replies do not correspond to commands
+	hidden  bool            // the command is the tap's own
+	hello3  bool            // the command asks for RESP3
+	stale   *stale.Exchange // edits the reply, if it is not nil
+
+	// In RESP3, a command such as SUBSCRIBE gets either an error or one push per channel, named after it.
+	name          string
+	confirmations int
 }
+
+// maxExtra is how many of the tap's own commands can be queued for a connection.
+const maxExtra = 256
 
 func (c *conn) LocalAddr() net.Addr  { return c.socket.LocalAddr() }
 func (c *conn) RemoteAddr() net.Addr { return c.socket.RemoteAddr() }
@@ -65,39 +86,91 @@ func (c *conn) Close() error {
 
 // relayRequests forwards the client's commands, and adds probes to those that concern locks.
 func (c *conn) relayRequests() {
+	defer close(c.done)
 	defer c.inner.Close()
-	out := bufio.NewWriterSize(c.inner, bufferSize)
-	defer out.Flush()
-	commands := newDecoder(flushingReader{c.socket, out})
-	for {
+	defer c.flush()
+	commands := newDecoder(flushingReader{c.socket, c.flush})
+	for follows := true; follows; {
+		var args []string
+		var raw []byte
 		// The servers' own traffic, such as a cluster's bus, passes through the proxies too.
-		if first, err := commands.in.Peek(1); err != nil || first[0] != '*' {
-			break
+		if first, err := commands.in.Peek(1); err == nil && first[0] == '*' {
+			if command, err := commands.next(); err == nil {
+				args = command.strings()
+			}
+			raw = commands.raw.Bytes()
 		}
-		command, err := commands.next()
-		args := command.strings()
-		if err == nil && len(args) > 0 {
-			next, probes, admitted := c.inspect(args)
-			if !admitted {
-				return
-			}
-			time.Sleep(c.tap.delayOf(next.request))
-			c.expect(next)
-			_, _ = out.Write(commands.raw.Bytes()) // an error is sticky, and fails the next read
-			for _, probe := range probes {
-				_, _ = out.Write(appendCommand(out.AvailableBuffer(), probe...))
-			}
-			if !next.last {
-				continue
-			}
-		} else {
-			_, _ = out.Write(commands.raw.Bytes())
+		var admitted bool
+		if follows, admitted = c.forward(args, raw); !admitted {
+			return
 		}
-		break
 	}
-	c.expect(exchange{last: true})
-	if out.Flush() == nil {
+	if c.flush() == nil {
 		_, _ = io.Copy(c.inner, commands.in)
+	}
+}
+
+// forward writes a command with what the tap adds to it. args is empty if raw is not a command. It reports
+// whether the tap can still follow the connection, and false for admitted if the client is cut off.
+func (c *conn) forward(args []string, raw []byte) (follows, admitted bool) {
+	c.writing.Lock()
+	defer c.writing.Unlock()
+	next, probes := exchange{last: true}, [][]string(nil)
+	if len(args) > 0 {
+		if next, probes, admitted = c.inspect(args); !admitted {
+			return false, false
+		}
+	}
+	if isScript := next.name == "EVAL" || next.name == "EVALSHA"; isScript && len(args) > 2 && c.transaction == nil {
+		if next.stale = c.intercept(args[2:]); next.stale != nil {
+			c.writeHidden(next.stale.Before...)
+		}
+	}
+	c.expect(next)
+	_, _ = c.out.Write(raw) // an error is sticky, and fails the next read
+	for _, probe := range probes {
+		_, _ = c.out.Write(appendCommand(c.out.AvailableBuffer(), probe...))
+	}
+	c.opaque = next.last
+	return !c.opaque, true
+}
+
+// writeHidden writes commands whose replies the client does not see. c.writing must be held.
+func (c *conn) writeHidden(commands ...[]string) {
+	for _, command := range commands {
+		c.expect(exchange{hidden: true})
+		_, _ = c.out.Write(appendCommand(c.out.AvailableBuffer(), command...))
+	}
+}
+
+func (c *conn) flush() error {
+	c.writing.Lock()
+	defer c.writing.Unlock()
+	return c.out.Flush()
+}
+
+// send runs one of the tap's own commands between the client's. It drops the command rather than block.
+func (c *conn) send(command []string) {
+	select {
+	case c.extra <- command:
+	default:
+	}
+}
+
+// relayExtra forwards the commands passed to send.
+func (c *conn) relayExtra() {
+	for {
+		select {
+		case <-c.done:
+			return
+		case command := <-c.extra:
+			c.writing.Lock()
+			if c.transaction == nil && !c.opaque {
+				c.writeHidden(command)
+				_ = c.out.Flush() // relayRequests gets the same error
+			}
+			c.writing.Unlock()
+		}
 	}
 }
 
@@ -108,8 +181,16 @@ func (c *conn) inspect(command []string) (next exchange, probes [][]string, admi
 	switch {
 	case name == "MULTI":
 		c.transaction = new(request)
-	case name == "DISCARD" || name == "RESET":
+	case name == "DISCARD":
 		c.transaction = nil
+	case name == "RESET":
+		c.transaction, c.database = nil, ""
+		c.resp3.Store(false)
+	case name == "SELECT" && len(command) > 1:
+		c.database = strings.TrimLeft(command[1], "0")
+	case name == "HELLO" && len(command) > 1:
+		next.hello3 = command[1] == "3"
+		c.resp3.Store(next.hello3)
 	case name == "EXEC" && c.transaction != nil:
 		r, c.transaction = c.transaction.withLockKeys(), nil
 	case r != nil && c.transaction != nil: // a probe would become part of the transaction
@@ -122,7 +203,12 @@ func (c *conn) inspect(command []string) (next exchange, probes [][]string, admi
 	if r != nil {
 		probes = r.probes()
 	}
-	next = exchange{request: r, probes: len(probes), last: endsReplies(name, command[1:])}
+	next.name, next.request, next.probes = name, r, len(probes)
+	if changesSubscriptions(name) && c.resp3.Load() && c.transaction == nil {
+		next.confirmations = max(1, len(command)-1)
+	} else {
+		next.last = endsReplies(name, command[1:])
+	}
 	return next, probes, c.tap.admit(c, command, next)
 }
 
@@ -131,7 +217,11 @@ func endsReplies(name string, args []string) bool {
 	if name == "CLIENT" {
 		return len(args) > 0 && strings.EqualFold(args[0], "REPLY")
 	}
-	return slices.Contains([]string{"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "UNSUBSCRIBE", "PUNSUBSCRIBE", "SUNSUBSCRIBE", "MONITOR", "PSYNC", "SYNC"}, name)
+	return changesSubscriptions(name) || name == "MONITOR" || name == "PSYNC" || name == "SYNC"
+}
+
+func changesSubscriptions(name string) bool {
+	return slices.Contains([]string{"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "UNSUBSCRIBE", "PUNSUBSCRIBE", "SUNSUBSCRIBE"}, name)
 }
 
 func (c *conn) expect(e exchange) {
@@ -150,13 +240,27 @@ func (c *conn) oldest() (e exchange) {
 	return e
 }
 
-// relayReplies forwards the server's replies, except those to probes.
+// confirm removes the oldest exchange if a push is the last one that it awaits.
+func (c *conn) confirm(push value) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(c.pending) == 0 || len(push.items) == 0 {
+		return
+	}
+	if e := &c.pending[0]; e.confirmations > 0 && strings.EqualFold(push.items[0].text, e.name) {
+		if e.confirmations--; e.confirmations == 0 {
+			c.pending = c.pending[1:]
+		}
+	}
+}
+
+// relayReplies forwards the server's replies, except those to the tap's own commands.
 func (c *conn) relayReplies() {
 	defer c.inner.Close()
 	defer c.socket.Close()
 	out := bufio.NewWriterSize(c.socket, bufferSize)
 	defer out.Flush()
-	replies := newDecoder(flushingReader{c.inner, out})
+	replies := newDecoder(flushingReader{c.inner, out.Flush})
 	for {
 		first, err := replies.in.Peek(1)
 		if err != nil {
@@ -170,17 +274,37 @@ func (c *conn) relayReplies() {
 			break
 		}
 		reply, err := replies.next()
-		_, _ = out.Write(replies.raw.Bytes())
 		if errors.Is(err, errProtocol) {
+			_, _ = out.Write(replies.raw.Bytes())
 			break
 		}
-		if err != nil || e.request != nil && c.readProbes(e, reply, replies, out) != nil {
+		if err != nil || c.deliver(e, reply, replies, out) != nil {
 			return
 		}
 	}
 	if out.Flush() == nil {
 		_, _ = io.Copy(c.socket, replies.in)
 	}
+}
+
+// deliver handles the value that replies has just returned.
+func (c *conn) deliver(e exchange, reply value, replies *decoder, out *bufio.Writer) (err error) {
+	if reply.kind == '>' {
+		c.confirm(reply)
+	}
+	if e.hello3 && reply.isError() {
+		c.resp3.Store(false)
+	}
+	if !e.hidden && e.stale == nil {
+		_, _ = out.Write(replies.raw.Bytes())
+	}
+	if e.request != nil {
+		err = c.readProbes(e, reply, replies, out)
+	}
+	if e.stale != nil { // last, so that holds are recorded in the order in which they were granted
+		_, _ = out.Write(appendValue(out.AvailableBuffer(), edited(e.stale, reply)))
+	}
+	return err
 }
 
 // readProbes reads the replies to a request's probes, and records what the request did.
@@ -209,12 +333,12 @@ func (c *conn) readProbes(e exchange, reply value, replies *decoder, out *bufio.
 // flushingReader flushes a writer before each read, which may block. Pipelined commands thus stay
 // together, and none is held back.
 type flushingReader struct {
-	in  io.Reader
-	out *bufio.Writer
+	in    io.Reader
+	flush func() error
 }
 
 func (f flushingReader) Read(p []byte) (int, error) {
-	if err := f.out.Flush(); err != nil {
+	if err := f.flush(); err != nil {
 		return 0, err
 	}
 	return f.in.Read(p)

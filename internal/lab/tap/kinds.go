@@ -13,6 +13,7 @@ type Kind struct {
 	Pattern  string // such as orders/*
 	Selected bool   // its keys match [Config.Keys]
 	Locks    int
+	Overlaps int // see [Activity]
 	// NeverReleased is set if the keys are another library's, and none was released or renewed. They may
 	// not be locks at all. If they are, nothing shows when their holders are working.
 	NeverReleased bool
@@ -81,6 +82,7 @@ func (k *kind) absorb(other *kind) {
 		k.First = other.First
 	}
 	k.Locks += other.Locks
+	k.Overlaps += other.Overlaps
 	k.isLock, k.managed = k.isLock || other.isLock, k.managed || other.managed
 	k.Longest, k.Last, k.latest = max(k.Longest, other.Longest), later(k.Last, other.Last), later(k.latest, other.latest)
 	k.addLengths(other.lengths...)

@@ -44,15 +44,32 @@ type claim struct {
 	kind     *kind // nil until it is a hold
 	votes    quorum.Set
 	created  time.Time
-	followed bool // see [Tap.Follow]
-	// releaseDue is when its release may reach the nodes, or zero if the client has not sent one.
-	releaseDue time.Time
+	followed bool          // see [Tap.Follow]
+	expiry   Period        // the earliest and latest time at which another library's key expires
+	wanted   time.Time     // when another client first asked for the key, or zero
+	usual    time.Duration // the typical length of its kind's holds, as of its latest renewal
 }
 
 func (c *claim) isHold() bool { return !c.From.IsZero() }
 
 // ended reports whether the hold was released or taken over, as opposed to being active or expired.
 func (c *claim) ended() bool { return !c.Released.IsZero() || !c.TakenOver.IsZero() }
+
+// isBlocking reports whether r is another client's attempt to acquire the key, and cannot share it.
+func (c *claim) isBlocking(r *request) bool {
+	shares := r.reads() && protocol.Value(c.owner).Reader()
+	return c.Client != r.client && r.acquires && !r.releases && !shares
+}
+
+// isRenewedBy reports whether a request that found the claim's key with this TTL has renewed it.
+func (c *claim) isRenewedBy(now time.Time, r *request, ttl time.Duration) bool {
+	if !r.acquires { // The EXPIRE that follows SETNX is not a renewal.
+		return r.names(c.owner) || now.Sub(c.From) > c.TTL
+	}
+	// The request may also have failed, or acquired the key again after it expired.
+	const rounding = 2 * time.Millisecond
+	return now.Add(rounding).Before(c.expiry.From) && r.sent.Add(ttl).Sub(c.expiry.Until) > rounding
+}
 
 func (c *claim) snapshot() Hold {
 	h := c.Hold
@@ -69,16 +86,18 @@ const (
 	// lookBack is how many of the preceding holds are searched for a rival.
 	lookBack = 64
 	// maxRecent and maxKeys limit how many holds and how many locked keys the ledger remembers.
-	maxRecent, maxKeys = 100_000, 100_000
+	maxRecent, maxKeys = 50_000, 50_000
 )
 
 // ledger tracks the claims on all keys.
 type ledger struct {
 	Config
-	nodes   quorum.Set     // the independent masters
-	used    quorum.Set     // those to which other libraries have sent lock requests
-	tags    map[string]int // the index of each of a cluster's key prefixes
-	library bool           // a client uses this library
+	nodes    quorum.Set     // the independent masters
+	used     quorum.Set     // those to which other libraries have sent lock requests
+	tags     map[string]int // the index of each of a cluster's key prefixes
+	library  bool           // a client uses this library
+	fenced   bool           // see [Activity]
+	overlaps int            // see [Activity]
 
 	claims    map[string][]*claim // by key
 	pruned    time.Time
@@ -96,7 +115,7 @@ func newLedger(cfg Config) ledger {
 
 // catalogOf returns the catalog that a key belongs in.
 func (l *ledger) catalogOf(key string) *catalog {
-	if len(l.Keys) == 0 || slices.ContainsFunc(l.Keys, func(pattern string) bool { return Match(pattern, key) }) {
+	if l.selects(key) {
 		return &l.selected
 	}
 	return &l.others
@@ -110,13 +129,16 @@ func (l *ledger) isLock(key string) bool {
 
 // requested records a request on its way to a node.
 func (l *ledger) requested(at int, r *request) {
-	l.library = l.library || r.library
+	l.library, l.fenced = l.library || r.library, l.fenced || r.fenced
 	if r.acquires && !r.library {
 		l.used = l.used.With(at)
 	}
 	for _, key := range r.keys {
 		for _, c := range l.claims[key] {
 			c.Contended = c.Contended || c.Client != r.client
+			if c.isBlocking(r) && c.wanted.IsZero() {
+				c.wanted = r.sent
+			}
 		}
 	}
 	if r.library || slices.ContainsFunc(r.keys, l.isLock) {
@@ -161,10 +183,11 @@ func (l *ledger) observe(now time.Time, at int, r *request, s state) (began bool
 		if renews {
 			c.Renewed = now
 		}
-		// An attempt to acquire is not a renewal, and neither is the EXPIRE that follows SETNX.
-		if renews && c.isHold() && !r.acquires && (r.names(owner) || now.Sub(c.From) > c.TTL) {
-			c.kind.current().managed = true
+		if renews && c.isHold() {
+			k := c.kind.current()
+			k.managed, c.usual = k.managed || c.isRenewedBy(now, r, s.ttl), k.Typical
 		}
+		c.expiry = Period{r.sent.Add(s.ttl), now.Add(s.ttl)}
 		c.Until = now.Add(min(c.TTL, LongestTTL+l.MaxTTL))
 		if !c.isHold() && c.votes.Len() >= need {
 			l.begin(now, s.key, c, r.library)
@@ -201,8 +224,11 @@ func (l *ledger) claimOf(now time.Time, key, owner string, r *request) *claim {
 	}
 	// If all clients store the same value, only the reply to SET NX shows whose the key is.
 	taken := !r.setNX && slices.ContainsFunc(l.claims[key], func(c *claim) bool { return c.owner == owner })
-	if !r.acquires || !r.names(owner) || taken || len(l.claims) >= maxKeys {
+	if !r.acquires || !r.names(owner) || taken {
 		return nil
+	}
+	if len(l.claims) >= maxKeys {
+		l.makeRoom()
 	}
 	c := &claim{Hold: Hold{Key: node.NameOfKey(key), Client: r.client, Foreign: !r.library}, stored: key, owner: owner, created: now}
 	l.claims[key] = append(l.claims[key], c)
@@ -225,7 +251,7 @@ func (l *ledger) begin(now time.Time, key string, c *claim, library bool) {
 		old.TakenOver, old.Until = now, earlier(old.Until, now)
 		delete(old.kind.current().open, old)
 	}
-	if c.From = now; c.Client.number == 0 {
+	if c.From, c.Client.lastHold = now, now; c.Client.number == 0 {
 		l.clients++
 		c.Client.number = l.clients
 	}
@@ -238,7 +264,8 @@ func (l *ledger) begin(now time.Time, key string, c *claim, library bool) {
 		c.Contended = c.Contended || before.Key == c.Key && before.Client != c.Client
 	}
 	if len(l.recent) == maxRecent {
-		l.recent = slices.Delete(l.recent, 0, maxRecent/2)
+		drop := expendable(l.recent)
+		l.recent = slices.DeleteFunc(l.recent, func(c *claim) bool { return drop[c] })
 	}
 	l.recent = append(l.recent, c)
 }
@@ -318,6 +345,41 @@ func (l *ledger) prune(now time.Time) {
 			}
 		}
 	}
+}
+
+// makeRoom forgets some claims that have not expired.
+func (l *ledger) makeRoom() {
+	var all []*claim
+	for _, claims := range l.claims {
+		all = append(all, claims...)
+	}
+	for c := range expendable(all) {
+		if !c.followed {
+			l.remove(c.stored, c)
+		}
+	}
+}
+
+// expendable returns the less recently used half of the most numerous kind of claims. However much data a
+// service stores with SET NX, it then displaces only other such data.
+func expendable(claims []*claim) map[*claim]bool {
+	byKind := map[*kind][]*claim{} // nil stands for the claims that are not holds
+	var largest *kind
+	for _, c := range claims {
+		var k *kind
+		if c.isHold() {
+			k = c.kind.current()
+		}
+		if byKind[k] = append(byKind[k], c); len(byKind[k]) > len(byKind[largest]) {
+			largest = k
+		}
+	}
+	group, drop := byKind[largest], map[*claim]bool{}
+	slices.SortFunc(group, func(a, b *claim) int { return later(a.created, a.Renewed).Compare(later(b.created, b.Renewed)) })
+	for _, c := range group[:(len(group)+1)/2] {
+		drop[c] = true
+	}
+	return drop
 }
 
 func (l *ledger) remove(key string, c *claim) {

@@ -95,6 +95,7 @@ func TestKeysThatAreNeverReleased(t *testing.T) {
 		"released by a script":    {script, 20, nil, false},
 		"renewed by a script":     {script, 300, []string{"a"}, false},
 		"kept alive by EXPIRE":    {expire, 1100, []string{"a"}, false},
+		"one script does both":    {acquire, 300, []string{"a"}, false},
 	} {
 		s, first, client := newScene(), setNX, &Client{}
 		first.client, first.sent, c.next.client, c.next.sent = client, at(0), client, at(c.at)
@@ -117,5 +118,78 @@ func TestExpiredClaimsAreForgotten(t *testing.T) {
 	}
 	if s.result(100_000, 100_000, "k/0", "b", "b", 0, 1); s.recent[0].TakenOver.IsZero() {
 		t.Error("the takeover of a followed hold was missed")
+	}
+}
+
+// A script that fails to acquire a key, because its own client has it, leaves the expiry time as it was.
+func TestFailedAttemptIsNoRenewal(t *testing.T) {
+	s, client := newScene(), &Client{}
+	for _, ms := range []int{0, 300, 600} {
+		r := &request{args: []string{"a"}, traits: traits{acquires: true}, client: client, sent: at(ms)}
+		s.observe(at(ms+5), 0, r, state{key: "k", owners: []string{"a"}, ttl: at(1000).Sub(at(ms))})
+	}
+	if k := s.selected.list(at(700), true)[0]; !k.NeverReleased {
+		t.Errorf("got %+v", k)
+	}
+}
+
+func TestRecordsDoNotDisplaceLocks(t *testing.T) {
+	s := newScene()
+	s.result(0, 1, "before", "a", "a", 0, 1)
+	r := &request{args: []string{"x"}, traits: traits{acquires: true}, setNX: true, client: &Client{}, sent: at(2)}
+	for i := range maxKeys + 10 {
+		s.observe(at(3), 0, r, state{key: fmt.Sprint(i), owners: []string{"x"}, ttl: time.Hour})
+	}
+	s.result(4, 5, "after", "a", "a", 0, 1)
+	kinds := s.selected.list(at(6), true)
+	if len(kinds) != 2 || len(kinds[0].Open) != 1 || len(kinds[1].Open) != 1 || s.recent[0].Key != "before" {
+		t.Errorf("got %+v", kinds)
+	}
+	if len(s.claims) > maxKeys || len(s.recent) > maxRecent {
+		t.Errorf("got %d keys and %d holds", len(s.claims), len(s.recent))
+	}
+}
+
+// Client a acquires a key at 1 s, and renews it until 6 s. Times are in milliseconds, and 0 means never.
+func TestForgotten(t *testing.T) {
+	for name, c := range map[string]struct {
+		usual, wanted, released, lastRequest int
+		spreads, want                        bool
+	}{
+		"never released":          {usual: 10, wanted: 2000, lastRequest: 6000, want: true},
+		"released by Close":       {usual: 10, wanted: 2000, released: 6100, lastRequest: 6110, want: true},
+		"one slow request":        {usual: 10, wanted: 2000, released: 6100, lastRequest: 9000},
+		"long work":               {usual: 900, wanted: 2000, lastRequest: 6000},
+		"nobody waits":            {usual: 10, lastRequest: 6000},
+		"wanted only at shutdown": {usual: 10, wanted: 5900, lastRequest: 6000},
+		"a leader":                {wanted: 2000, released: 6100, lastRequest: 6100},
+		"Spread":                  {usual: 10, wanted: 2000, lastRequest: 6000, spreads: true},
+	} {
+		s := newScene()
+		hold := func(from, until int) {
+			s.result(from, from, "k", "b", "b", 0, 1)
+			s.result(until, until, "k", "b", "", 0, 1)
+		}
+		if c.usual > 0 {
+			hold(0, c.usual)
+		}
+		for ms := 1000; ms <= 6000; ms += 100 {
+			if s.result(ms, ms, "k", "a", "a", 0, 1); ms == c.wanted {
+				s.requested(0, &request{keys: []string{"k"}, traits: traits{library: true, acquires: true}, client: &Client{}, sent: at(ms)})
+			}
+		}
+		if c.released > 0 {
+			s.result(c.released, c.released, "k", "a", "", 0, 1)
+			hold(c.released+1, c.released+2)
+		}
+		s.clients["a"].lastRequest = at(c.lastRequest)
+		tp := &Tap{ledger: s.ledger}
+		if c.spreads {
+			tp.noteSpread([]string{"EVALSHA", "digest", "1", "quorumlock:members:k"})
+		}
+		got := tp.Forgotten()
+		if (len(got) == 1) != c.want || c.want && (got[0].Held != 5*time.Second || got[0].Usual != 10*time.Millisecond) {
+			t.Errorf("%s: got %+v", name, got)
+		}
 	}
 }

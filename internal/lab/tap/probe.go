@@ -72,6 +72,9 @@ func (r *request) states(replies []value) (states []state) {
 				s.ttl = time.Duration(ms+1) * time.Millisecond
 			}
 		}
+		for i, owner := range s.owners {
+			s.owners[i] = abbreviate(owner)
+		}
 		states = append(states, s)
 	}
 	return states

@@ -22,8 +22,10 @@ type request struct {
 	args   []string // the remaining arguments, one of which may be a lock's owner
 	prefix string   // what precedes each key on the server; only this library's scripts have one, in a cluster
 	traits
-	setNX   bool // it is a single SET NX, whose reply says whether it acquired the key
-	deletes bool // it deletes its keys regardless of their owners
+	setNX    bool // it is a single SET NX, whose reply says whether it acquired the key
+	releases bool // it is this library's release script
+	fenced   bool // it asks for fencing tokens
+	deletes  bool // it deletes its keys regardless of their owners
 
 	client *Client
 	sent   time.Time
@@ -33,7 +35,6 @@ type request struct {
 type traits struct {
 	library  bool // it comes from this library
 	acquires bool // it may store a key on the condition that the key is free
-	releases bool // its purpose is to delete keys
 	hashes   bool // it uses hashes, in which reentrant locks such as Redisson's store their owners
 }
 
@@ -65,11 +66,10 @@ func parseRequest(name string, args []string, known *scripts) *request {
 		r.acquires = name == "SETNX" || has("NX")
 		r.setNX = r.acquires && !has("GET")
 	case "DEL", "UNLINK", "GETDEL":
-		r.keys, r.args, r.deletes, r.releases = args, nil, true, true
+		r.keys, r.args, r.deletes = args, nil, true
 	case "EXPIRE", "PEXPIRE", "EXPIREAT", "PEXPIREAT":
 		r.args = nil // a time, which must not be mistaken for an owner
 	case "DELEX", "DELIFEQ":
-		r.releases = true
 	default:
 		return nil
 	}
@@ -78,19 +78,13 @@ func parseRequest(name string, args []string, known *scripts) *request {
 
 // parseScript returns the request of a script. args are the number of keys, the keys, and the rest.
 func parseScript(script traits, args []string) *request {
-	keys, args, ok := splitKeys(args)
-	if !ok {
-		return nil
-	}
-	r := &request{keys: keys, args: args, traits: script}
-	if wrapped := len(keys) == 1 && strings.HasPrefix(keys[0], node.Prefix+"{"); wrapped { // see node/lua/keyspace.lua
-		r.prefix, r.library = keys[0], true
-		r.keys, r.args, _ = splitKeys(args)
-	}
-	r.library = r.library || slices.ContainsFunc(r.keys, func(key string) bool { return strings.HasPrefix(key, node.Prefix) })
+	r := splitScript(args)
+	r.traits = script
+	r.library = r.library || r.prefix != "" || slices.ContainsFunc(r.keys, func(key string) bool { return strings.HasPrefix(key, node.Prefix) })
 	if r.library { // Its queries, such as that of Locker.Holder, name no owner.
 		r.acquires, r.hashes = true, false
 		r.releases = slices.Index(r.keys, node.Prefix+"tombstones") == 0 // see node/lua/owned.lua
+		r.fenced = slices.Index(r.keys, node.Prefix+"tombstones") > 0    // see node/lua/free.lua
 		r.args = slices.DeleteFunc(slices.Clone(r.args), func(arg string) bool { return protocol.Value(arg).OwnerID() == "" })
 		if len(r.args) == 0 {
 			return nil
@@ -99,20 +93,42 @@ func parseScript(script traits, args []string) *request {
 	return r.withLockKeys()
 }
 
-func splitKeys(args []string) (keys, rest []string, ok bool) {
+// splitScript returns a request with a script's keys, arguments and prefix. It has none if args are malformed.
+func splitScript(args []string) *request {
+	r := new(request)
+	r.keys, r.args = splitKeys(args)
+	if wrapped := len(r.keys) == 1 && strings.HasPrefix(r.keys[0], node.Prefix+"{"); wrapped { // see node/lua/keyspace.lua
+		r.prefix = r.keys[0]
+		r.keys, r.args = splitKeys(r.args)
+	}
+	return r
+}
+
+func splitKeys(args []string) (keys, rest []string) {
 	if len(args) == 0 {
-		return nil, nil, false
+		return nil, nil
 	}
 	n, err := strconv.Atoi(args[0])
 	if err != nil || n < 0 || n >= len(args) {
-		return nil, nil, false
+		return nil, nil
 	}
-	return args[1 : n+1], args[n+1:], true
+	return args[1 : n+1], args[n+1:]
 }
 
-// withLockKeys removes the library's bookkeeping keys. It returns nil if no key is left.
+// longestKey and longestOwner limit what the tap keeps of a service's own data, which can look like locks.
+const longestKey, longestOwner = 1024, 256
+
+// abbreviate returns a short string that identifies a value. It keeps both ends, where a token may be.
+func abbreviate(value string) string {
+	if len(value) <= longestOwner {
+		return value
+	}
+	return fmt.Sprintf("%s%x%s", value[:longestOwner/4], sha1.Sum([]byte(value)), value[len(value)-longestOwner/4:])
+}
+
+// withLockKeys removes the keys that cannot be locks, such as the library's own. It returns nil if none is left.
 func (r *request) withLockKeys() *request {
-	r.keys = slices.DeleteFunc(slices.Clone(r.keys), func(key string) bool { return !node.IsLock(key) })
+	r.keys = slices.DeleteFunc(slices.Clone(r.keys), func(key string) bool { return !node.IsLock(key) || len(key) > longestKey })
 	if len(r.keys) == 0 {
 		return nil
 	}
@@ -123,7 +139,6 @@ func (r *request) withLockKeys() *request {
 func (r *request) include(command *request) {
 	r.keys, r.args = append(r.keys, command.keys...), append(r.args, command.args...)
 	r.acquires, r.hashes, r.deletes = r.acquires || command.acquires, r.hashes || command.hashes, r.deletes || command.deletes
-	r.releases = r.releases || command.releases
 }
 
 // names reports whether the request carries an owner. Some scripts store their argument together with
@@ -131,7 +146,7 @@ func (r *request) include(command *request) {
 func (r *request) names(owner string) bool {
 	const shortestToken = 16
 	return slices.ContainsFunc(r.args, func(arg string) bool {
-		return arg == owner || !r.library && len(arg) >= shortestToken && strings.Contains(owner, arg)
+		return abbreviate(arg) == owner || !r.library && len(arg) >= shortestToken && strings.Contains(owner, arg)
 	})
 }
 
@@ -161,7 +176,6 @@ var (
 	testsForKey = regexp.MustCompile(`(?i)['"](nx|[hm]?setnx|h?exists)['"]`)
 	getsThenSet = regexp.MustCompile(`(?is)['"]get['"].*['"](set|p?setex)['"][^\n]*(ARGV|token|owner)`)
 	setsExpiry  = regexp.MustCompile(`(?i)['"](p?expire|px|ex|p?setex)(at)?['"]`)
-	deletesKey  = regexp.MustCompile(`(?i)['"](del|unlink)['"]`)
 	usesHashes  = regexp.MustCompile(`(?i)['"]h(set|setnx|incrby|exists|del|get)['"]`)
 )
 
@@ -178,7 +192,6 @@ func (s *scripts) add(source string) traits {
 	t = traits{
 		library:  strings.Contains(source, "'"+node.Prefix),
 		acquires: conditional && setsExpiry.MatchString(source),
-		releases: deletesKey.MatchString(source),
 		hashes:   usesHashes.MatchString(source),
 	}
 	if s.byDigest == nil {

@@ -21,6 +21,16 @@ type value struct {
 
 func (v value) isError() bool { return v.kind == '-' || v.kind == '!' }
 
+// integer returns the value of an integer, and 0 for any other type.
+func (v value) integer() (n int64) {
+	if v.kind == ':' {
+		n, _ = strconv.ParseInt(v.text, 10, 64) // 0 if it is malformed
+	}
+	return n
+}
+
+func integerValue(n int64) value { return value{kind: ':', text: strconv.FormatInt(n, 10)} }
+
 // strings returns the text of each item of an aggregate.
 func (v value) strings() []string {
 	texts := make([]string, len(v.items))
@@ -109,6 +119,26 @@ func (d *decoder) readBulk(size int64) (string, error) {
 		}
 	}
 	return string(d.raw.Bytes()[start : d.raw.Len()-2]), nil
+}
+
+// appendValue appends the encoding of a value.
+func appendValue(b []byte, v value) []byte {
+	switch {
+	case v.null && v.kind != '_':
+		return fmt.Appendf(b, "%c-1\r\n", v.kind)
+	case v.kind == '$' || v.kind == '!' || v.kind == '=':
+		return fmt.Appendf(b, "%c%d\r\n%s\r\n", v.kind, len(v.text), v.text)
+	case v.kind == '*' || v.kind == '~' || v.kind == '>':
+		b = fmt.Appendf(b, "%c%d\r\n", v.kind, len(v.items))
+	case v.kind == '%':
+		b = fmt.Appendf(b, "%%%d\r\n", len(v.items)/2)
+	default:
+		return fmt.Appendf(b, "%c%s\r\n", v.kind, v.text)
+	}
+	for _, item := range v.items {
+		b = appendValue(b, item)
+	}
+	return b
 }
 
 // appendCommand appends the encoding of a command.

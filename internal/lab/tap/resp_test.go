@@ -61,6 +61,9 @@ func TestDecoder(t *testing.T) {
 			if got, err := d.next(); err != nil || !reflect.DeepEqual(got, want) || !bytes.Equal(d.raw.Bytes(), encodings[i]) {
 				t.Fatalf("seed %d: got %.200v and error %v for %.200q", seed, got, err, encodings[i])
 			}
+			if got := appendValue(nil, want); !bytes.Equal(got, encodings[i]) {
+				t.Fatalf("seed %d: %.200q is encoded as %.200q", seed, encodings[i], got)
+			}
 		}
 	}
 }

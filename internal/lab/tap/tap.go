@@ -5,23 +5,28 @@
 //
 // conn.go relays a connection, request.go recognizes lock requests, and probe.go asks the server what
 // they did. ledger.go combines the results from all nodes into holds, and kinds.go groups their keys.
-// stall.go delays a release.
+// stale.go lets rivals in beside a holder, and forgotten.go finds holds that were never released.
 package tap
 
 import (
+	"bufio"
 	"fmt"
 	"maps"
 	"net"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/stale"
 )
 
 // Tap observes the connections of the listeners passed to [Tap.Listen]. It is safe for concurrent use.
 type Tap struct {
-	scripts scripts
-	granted chan struct{}
+	scripts  scripts
+	granted  chan struct{}
+	injector atomic.Pointer[stale.Injector] // nil unless stale holders are allowed
 
 	mu       sync.Mutex // guards the fields below, and those of every Client and Hold
 	ledger   ledger
@@ -29,7 +34,7 @@ type Tap struct {
 	accepted int
 	clients  map[string]*Client // by id
 	cut      []*Client
-	stalls   map[*stall]bool
+	spread   []string // the prefixes of the keys that clients share with Spread
 }
 
 // A Client is one party that competes for locks. For this library, that is a Locker. For other
@@ -39,6 +44,7 @@ type Client struct {
 	isLocker    bool // id is a Locker's, and therefore appears in its commands
 	number      int  // from 1, in the order of their first holds
 	lastRequest time.Time
+	lastHold    time.Time // when its latest hold began
 }
 
 // maxClients is the number of clients above which idle ones are forgotten.
@@ -52,10 +58,14 @@ type Config struct {
 	ProcessOf func(Connection) int
 }
 
+func (cfg Config) selects(key string) bool {
+	return len(cfg.Keys) == 0 || slices.ContainsFunc(cfg.Keys, func(pattern string) bool { return Match(pattern, key) })
+}
+
 // New returns a Tap.
 func New(cfg Config) *Tap {
 	return &Tap{granted: make(chan struct{}, 1), ledger: newLedger(cfg),
-		conns: map[*conn]bool{}, clients: map[string]*Client{}, stalls: map[*stall]bool{}}
+		conns: map[*conn]bool{}, clients: map[string]*Client{}}
 }
 
 // Listen returns a listener whose connections are tapped. node is the index of the independent master
@@ -82,14 +92,16 @@ func (l listener) Accept() (net.Conn, error) {
 		return nil, err
 	}
 	t := l.tap
-	c := &conn{socket: socket, tap: t, node: l.node}
+	c := &conn{socket: socket, tap: t, node: l.node, extra: make(chan []string, maxExtra), done: make(chan struct{})}
 	c.Conn, c.inner = net.Pipe()
+	c.out = bufio.NewWriterSize(c.inner, bufferSize)
 	c.process = sync.OnceValue(func() int { return t.ledger.ProcessOf(c.addresses()) })
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.conns[c] = true
 	t.accepted++
 	c.relaying.Go(c.relayRequests)
+	c.relaying.Go(c.relayExtra)
 	c.relaying.Go(c.relayReplies)
 	return c, nil
 }
@@ -100,6 +112,8 @@ type Activity struct {
 	FirstLock   time.Time // zero if no lock has been acquired
 	Nodes       []int     // the independent masters that clients use for locks, from 0
 	Library     bool      // a client uses this library
+	Fenced      bool      // a client has asked for a fencing token
+	Overlaps    int       // how many stale holds have overlapped a rival's; see [Tap.AllowStaleHolders]
 }
 
 // Period is an interval of real time.
@@ -110,7 +124,7 @@ func (t *Tap) Activity() Activity {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	l := &t.ledger
-	a := Activity{Connections: t.accepted, FirstLock: l.firstLock, Library: l.library}
+	a := Activity{Connections: t.accepted, FirstLock: l.firstLock, Library: l.library, Fenced: l.fenced, Overlaps: l.overlaps}
 	for node := range l.nodes.Len() {
 		if l.library || l.used.Has(node) {
 			a.Nodes = append(a.Nodes, node)
@@ -237,7 +251,8 @@ func (t *Tap) admit(c *conn, command []string, e exchange) bool {
 		r.client, r.sent = t.client(identity, now), now
 		c.client = r.client
 	}
-	if e.last {
+	t.noteSpread(command)
+	if e.last || e.confirmations > 0 {
 		c.subscription = command
 	}
 	if c.client != nil {
@@ -266,7 +281,7 @@ func identify(c *conn, r *request) Client {
 	if len(r.args) == 0 {
 		return Client{id: "connection " + c.RemoteAddr().String()}
 	}
-	return Client{id: "owner " + r.args[0]}
+	return Client{id: "owner " + abbreviate(r.args[0])}
 }
 
 // client returns the one Client that has this identity. t.mu must be held.

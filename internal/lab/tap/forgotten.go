@@ -1,0 +1,78 @@
+package tap
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+)
+
+// This file recognizes a forgotten Unlock.
+
+// Forgotten is a hold that its client seems to have forgotten to release.
+type Forgotten struct {
+	Hold
+	Held  time.Duration // for how long it was renewed
+	Usual time.Duration // the typical length of the holds of its kind that ended before it
+}
+
+const (
+	// A hold is unusually long if it lasts at least shortestForgotten, and forgottenFactor times the usual length.
+	shortestForgotten = time.Second
+	forgottenFactor   = 20
+	// shutdownTime is how long a client may take to release its keys and exit.
+	shutdownTime = 500 * time.Millisecond
+)
+
+// Forgotten returns the holds that were renewed for far longer than usual, for as long as their clients
+// ran, while another client wanted the key. It returns the longest of each selected kind, longest first.
+// While clients are running, it includes holds that may yet be released.
+//
+// Nothing tells a kind's first hold from a leader's, so that one is never included. Neither are the keys
+// of Spread, or holds that were passed to [Tap.Follow].
+func (t *Tap) Forgotten() []Forgotten {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	longest := map[*kind]Forgotten{}
+	for _, c := range t.ledger.recent {
+		k := c.kind.current()
+		if f, ok := c.forgotten(); ok && f.Held > longest[k].Held && t.ledger.selects(c.Key) && !t.isSpread(c.Key) {
+			longest[k] = f
+		}
+	}
+	return slices.SortedFunc(maps.Values(longest), func(a, b Forgotten) int { return cmp.Compare(b.Held, a.Held) })
+}
+
+func (c *claim) forgotten() (Forgotten, bool) {
+	if c.followed || c.wanted.IsZero() {
+		return Forgotten{}, false
+	}
+	f := Forgotten{Hold: c.snapshot(), Held: c.Renewed.Sub(c.From), Usual: c.usual}
+	isLong := f.Usual > 0 && f.Held >= max(shortestForgotten, forgottenFactor*f.Usual)
+	blockedOthers := c.Renewed.Sub(c.wanted) >= shutdownTime
+	// Locker.Close releases what is still held. A client that exits without it just stops renewing.
+	end, slack := c.Released, shutdownTime
+	if end.IsZero() {
+		end, slack = c.Renewed, c.TTL
+	}
+	lastedUntilExit := c.Client.lastRequest.Sub(end) <= slack && (c.Released.IsZero() || !c.Client.lastHold.After(end))
+	return f, isLong && blockedOthers && lastedUntilExit
+}
+
+// noteSpread records the prefixes in the heartbeats of Spread, which keeps its keys for as long as it runs.
+// t.mu must be held.
+func (t *Tap) noteSpread(command []string) {
+	const maxPrefixes = 1000
+	for _, arg := range command {
+		if prefix, found := strings.CutPrefix(arg, node.Prefix+"members:"); found && len(t.spread) < maxPrefixes && !t.isSpread(prefix) {
+			t.spread = append(t.spread, prefix)
+		}
+	}
+}
+
+func (t *Tap) isSpread(key string) bool {
+	return slices.ContainsFunc(t.spread, func(prefix string) bool { return strings.HasPrefix(key, prefix) })
+}

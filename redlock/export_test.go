@@ -1,0 +1,23 @@
+package redlock
+
+import (
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+)
+
+// This file simulates the effects of a paused process, which cannot happen in fake time.
+
+// StopTimer keeps a lease's timer from firing. The lease must be old enough to have its own.
+func StopTimer(lease *Lease) {
+	lease.attempt.mu.Lock()
+	defer lease.attempt.mu.Unlock()
+	lease.attempt.timer.Stop()
+}
+
+// RecordStall makes l believe that its process has just been stalled for d.
+func RecordStall(l *Locker, d time.Duration) {
+	now := clock.Now().Mono()
+	l.lag.Expect(now - d)
+	l.lag.Fired(now)
+}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"maps"
 	"net"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -111,5 +112,88 @@ func TestOutageOutlastsAnInterruptedRetry(t *testing.T) {
 				t.Errorf("after %v: got %v", limit, err)
 			}
 		})
+	}
+}
+
+// A stalled process cannot tell whether silent nodes have failed, so neither the sentinel nor the text
+// blames them. A majority that refuses connections is still an outage.
+func TestStallIsNotAnOutage(t *testing.T) {
+	var lease *redlock.Lease
+	calls := map[string]lockerCall{
+		"TryLock": func(ctx context.Context, l *redlock.Locker) error { return errorOf(l.TryLock(ctx, "k")) },
+		"Once":    func(ctx context.Context, l *redlock.Locker) error { return l.Once(ctx, "k", time.Minute, emptyJob) },
+		"Holder":  func(ctx context.Context, l *redlock.Locker) error { return errorOf(l.Holder(ctx, "k")) },
+		"Check":   func(ctx context.Context, l *redlock.Locker) error { return errorOf(l.Check(ctx)) },
+		"Extend":  func(ctx context.Context, _ *redlock.Locker) error { return lease.Extend(ctx) },
+		"Unlock":  func(ctx context.Context, _ *redlock.Locker) error { return lease.Unlock(ctx) },
+	}
+	maps.Copy(calls, waitingCalls)
+	for name, call := range calls {
+		for refusing := range 3 {
+			for _, limit := range []time.Duration{300 * time.Millisecond, 20 * time.Second} {
+				synctest.Test(t, func(t *testing.T) {
+					l, links := startNodes(t, 3).process(t, redlock.Config{}, 0)
+					lease = mustLock(t, l, "lease")
+					time.Sleep(time.Second)
+					setFault(links[:refusing], memory.Cut)
+					setFault(links[refusing:], memory.Hung)
+					ctx, cancel := context.WithTimeout(t.Context(), limit)
+					defer cancel()
+					for at := time.Duration(0); at < limit; at += time.Second {
+						defer time.AfterFunc(at, func() { redlock.RecordStall(l, time.Second) }).Stop()
+					}
+					err, isOutage := call(ctx, l), refusing == 2
+					if errors.Is(err, redlock.ErrNoQuorum) != isOutage || errors.Is(err, redlock.ErrExpired) == isOutage ||
+						strings.Contains(err.Error(), "no quorum") != isOutage {
+						t.Errorf("%s for %v with %d nodes refusing: got %v", name, limit, refusing, err)
+					}
+				})
+			}
+		}
+	}
+}
+
+// oversleptContext is canceled 100 ms after its deadline, as in a process that was briefly stalled.
+type oversleptContext struct{ context.Context }
+
+func (c oversleptContext) Deadline() (time.Time, bool) {
+	deadline, ok := c.Context.Deadline()
+	return deadline.Add(-100 * time.Millisecond), ok
+}
+
+// A process that is late for its own deadline does not blame nodes whose replies are merely overdue.
+func TestShortStallIsNotAnOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l, links := startNodes(t, 3).process(t, redlock.Config{}, 0)
+		mustUnlock(t, mustLock(t, l, "connect"))
+		time.Sleep(200 * time.Millisecond)
+		setFault(links, memory.Hung)
+		ctx, cancel := context.WithTimeout(t.Context(), 150*time.Millisecond)
+		defer cancel()
+		if _, err := l.Lock(oversleptContext{ctx}, "k"); errors.Is(err, redlock.ErrNoQuorum) || !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("got %v", err)
+		}
+	})
+}
+
+// Once LockAll has found a key held, it says so in whichever step its context is done.
+func TestLockAllRemembersTheHolder(t *testing.T) {
+	const roundTrip = 20 * time.Millisecond
+	for _, busy := range []string{"a", "c"} {
+		for limit := roundTrip * 5 / 4; limit < 12*roundTrip; limit += roundTrip / 2 {
+			synctest.Test(t, func(t *testing.T) {
+				nodes := startNodes(t, 3)
+				other, _ := nodes.process(t, redlock.Config{}, 0)
+				l, _ := nodes.process(t, redlock.Config{}, roundTrip/2)
+				lease := mustLock(t, other, busy)
+				_, _ = l.TryLockAll(t.Context(), "warm up", busy) // connects, and loads the scripts
+				time.Sleep(200 * time.Millisecond)
+				defer time.AfterFunc(6*roundTrip, func() { _ = lease.Unlock(t.Context()) }).Stop()
+				_, err := l.WithMaxWait(limit).LockAll(t.Context(), "a", "b", "c")
+				if held, _ := errors.AsType[*redlock.HeldError](err); err != nil && (held == nil || held.Key != busy) {
+					t.Errorf("%q is held, limit %v: got %v", busy, limit, err)
+				}
+			})
+		}
 	}
 }

@@ -3,6 +3,7 @@ package redlock_test
 import (
 	"context"
 	"errors"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -12,7 +13,8 @@ import (
 )
 
 // An hourly job runs for ten minutes, and its process exits during an outage. The next run is never
-// skipped. If the outage is short, Close also records that the job has failed.
+// skipped. If the outage is short, Close also records that the job has failed, and otherwise it
+// returns an error.
 func TestOnceThenCloseDuringAnOutage(t *testing.T) {
 	const atLeast = 45 * time.Minute
 	for _, kind := range []memory.Outage{memory.Refusal, memory.Hang, memory.DeadPath} {
@@ -26,7 +28,9 @@ func TestOnceThenCloseDuringAnOutage(t *testing.T) {
 					time.AfterFunc(length, network.Heal)
 					return errors.New("failed")
 				})
-				_ = l.Close()
+				if err := l.Close(); (err != nil) != (length == time.Minute) {
+					t.Errorf("%v for %v: Close returned %v", kind, length, err)
+				}
 				next, _ := nodes.process(t, redlock.Config{}, 0)
 				runAt := func(at time.Duration) error {
 					time.Sleep(at - time.Since(began))
@@ -76,5 +80,98 @@ func TestLongJobInsideALostLease(t *testing.T) {
 		if !errors.Is(err, redlock.ErrNoQuorum) || errors.Is(err, redlock.ErrLost) {
 			t.Errorf("got %v, want ErrNoQuorum and not ErrLost", err)
 		}
+	})
+}
+
+// Close reports a job whose end was given up on earlier, for as long as its key lasts. A minority that
+// missed the end is not an error.
+func TestCloseReportsAnUnrecordedJob(t *testing.T) {
+	for _, c := range []struct {
+		down  int
+		after time.Duration
+		fails bool
+	}{{1, 0, false}, {2, 0, true}, {3, time.Minute, true}, {3, 7 * time.Minute, false}} {
+		synctest.Test(t, func(t *testing.T) {
+			var log logBook
+			l, links := startNodes(t, 3).process(t, redlock.Config{Logger: log.logger()}, 0)
+			mustRunJob(t, l, 5*time.Minute, func() { setFault(links[:c.down], memory.Cut) })
+			time.Sleep(c.after)
+			err := l.Close()
+			failed, _ := err.(*redlock.QuorumError)
+			if (failed != nil) != c.fails || c.fails && (failed.Key != "job" || len(failed.NodeErrors()) != c.down) {
+				t.Errorf("%+v: got %v", c, err)
+			}
+			if strings.Count(log.String(), "not recorded") != c.down/2 {
+				t.Errorf("%+v: logged %s", c, &log)
+			}
+		})
+	}
+}
+
+// A job that loses its lease appears to be running until it returns. It then counts as failed, and its
+// key expires at the usual time.
+func TestLostJobIsRecordedAsFailed(t *testing.T) {
+	for _, cfg := range []redlock.Config{{MaxHold: 2 * time.Second}, {MaxHold: time.Minute, Mode: redlock.Plain}, {NoRenew: true}, {}} {
+		for _, cleanup := range []time.Duration{0, time.Minute} {
+			synctest.Test(t, func(t *testing.T) {
+				nodes := startNodes(t, 3)
+				next, _ := nodes.process(t, redlock.Config{}, 0)
+				l, links := nodes.process(t, cfg, 0)
+				wantFailed := func(want bool) {
+					t.Helper()
+					err := next.Once(t.Context(), "job", time.Hour, emptyJob)
+					if held, ok := errors.AsType[*redlock.HeldError](err); !ok || held.Failed != want {
+						t.Errorf("%+v, cleanup %v: got %v, want failed: %t", cfg, cleanup, err, want)
+					}
+				}
+				began := time.Now()
+				err := l.Once(t.Context(), "job", time.Hour, func(ctx context.Context) error {
+					if cfg == (redlock.Config{}) {
+						setFault(links, memory.Cut)
+					}
+					<-ctx.Done()
+					setFault(links, memory.Healthy)
+					time.Sleep(cleanup)
+					wantFailed(false)
+					return nil
+				})
+				if closed := l.Close(); !errors.Is(err, redlock.ErrLost) || closed != nil {
+					t.Errorf("%+v: got %v, and %v from Close", cfg, err, closed)
+				}
+				time.Sleep(71*time.Minute - time.Since(began))
+				wantFailed(true)
+				time.Sleep(70 * time.Second)
+				mustRunJob(t, next, time.Hour, func() {})
+			})
+		}
+	}
+}
+
+// A job that returns long after its lease was lost leaves the key's next holder alone.
+func TestLostJobSparesTheNextHolder(t *testing.T) {
+	for _, atLeast := range []time.Duration{0, time.Hour} {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := startNodes(t, 1)
+			l, _ := nodes.process(t, redlock.Config{}, 0)
+			var next *redlock.Lease
+			_ = l.Once(t.Context(), "job", atLeast, func(ctx context.Context) error {
+				nodes[0].Del("job")
+				<-ctx.Done()
+				next = mustLock(t, l, "job")
+				return nil
+			})
+			time.Sleep(time.Minute)
+			mustUnlock(t, next)
+		})
+	}
+}
+
+// Called as its comment advises, Once outlasts a restart of the only Redis.
+func TestOnceOutlastsARestart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 1)
+		l, _ := nodes.process(t, redlock.Config{MaxWait: 10 * time.Second}, 0)
+		nodes[0].Restart(true)
+		mustRunJob(t, l.WithMaxWait(0), 5*time.Minute, func() {})
 	})
 }

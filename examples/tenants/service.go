@@ -79,7 +79,7 @@ func (s *service) handleOrder(w http.ResponseWriter, r *http.Request) {
 		if isElsewhere && held.Name != "" && !forwarded {
 			answer, err = s.forward(ctx, held.Name, r)
 		}
-		notTaken := errors.Is(err, errNoOwner) || errors.Is(err, redlock.ErrHeld) || errors.Is(err, redlock.ErrNoQuorum)
+		notTaken := errors.Is(err, errNoOwner) || errors.Is(err, redlock.ErrHeld) || errors.Is(err, redlock.ErrNoQuorum) || errors.Is(err, redlock.ErrExpired)
 		switch {
 		case err == nil:
 			_, _ = io.WriteString(w, answer)

@@ -1,0 +1,129 @@
+package redlock_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/quorumlock/quorumlock/redlock"
+	"github.com/quorumlock/quorumlock/redlock/redlocktest"
+)
+
+type workFunc = func(context.Context) error
+
+// workCalls are the methods that run a function under a lease.
+var workCalls = map[string]func(ctx context.Context, l *redlock.Locker, key string, fn workFunc) error{
+	"Do": func(ctx context.Context, l *redlock.Locker, key string, fn workFunc) error {
+		return l.Do(ctx, key, func(ctx context.Context, _ *redlock.Lease) error { return fn(ctx) })
+	},
+	"RDo": func(ctx context.Context, l *redlock.Locker, key string, fn workFunc) error {
+		return l.RDo(ctx, key, func(ctx context.Context, _ *redlock.Lease) error { return fn(ctx) })
+	},
+	"Once": func(ctx context.Context, l *redlock.Locker, key string, fn workFunc) error {
+		return l.Once(ctx, key, time.Second, fn)
+	},
+	"Elect": func(ctx context.Context, l *redlock.Locker, key string, fn workFunc) error {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		return l.Elect(ctx, key, func(ctx context.Context, _ uint64) error {
+			defer cancel() // one term only
+			return fn(ctx)
+		})
+	},
+}
+
+// NotStarted describes the outermost call, whatever its function returns.
+func TestNotStarted(t *testing.T) {
+	for name, call := range workCalls {
+		inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
+			l := nodes.Locker(redlock.Config{Logger: silent})
+			mustLock(t, nodes.Locker(redlock.Config{}), "busy")
+			try := func(key string, fn workFunc) error {
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+				return call(ctx, l, key, fn)
+			}
+			skipped := try("busy", nil)
+			if _, keepsType := skipped.(*redlock.QuorumError); !keepsType || !errors.Is(skipped, redlock.ErrHeld) {
+				t.Errorf("%s: got %#v", name, skipped)
+			}
+			own, wrapped := errors.New("disk full"), fmt.Errorf("billing: %w", skipped)
+			for i, result := range []error{nil, own, skipped, wrapped, errors.Join(own, skipped), errorOf(l.TryLock(t.Context(), "busy"))} {
+				err := try(fmt.Sprint(i), func(context.Context) error { return result })
+				if redlock.NotStarted(err) || !errors.Is(err, result) || (result == own && err != own) {
+					t.Errorf("%s whose function returns %v: got %#v", name, result, err)
+				}
+			}
+			nodes.Disconnect()
+			down := try("k", nil)
+			_ = l.Close()
+			for _, err := range []error{skipped, wrapped, down, try("", nil), try("k", nil)} {
+				if !redlock.NotStarted(err) {
+					t.Errorf("%s: NotStarted is false for %v", name, err)
+				}
+			}
+		})
+	}
+}
+
+// An overrun is reported once, and only if another client could have acquired the key.
+func TestOverrun(t *testing.T) {
+	const s = time.Second
+	type scene struct {
+		context.Context
+		*redlocktest.Nodes
+		locker *redlock.Locker
+	}
+	cutOff := func(c scene) { c.CutOff(c.locker); <-c.Done() }
+	deleteKey := func(c scene) { c.Clients()[0].Del(c, "k") }
+	for name, c := range map[string]struct {
+		maxHold time.Duration
+		event   func(scene)
+		// The function returns at this time, or after the event if that is later.
+		returnsAt time.Duration
+		// A job's key is not released when its lease is lost.
+		want, wantOfJob time.Duration
+	}{
+		"healthy":            {0, func(scene) {}, 30 * s, 0, 0},
+		"unlocks early":      {0, func(c scene) { _ = redlock.FromContext(c).Unlock(c) }, 30 * s, 0, 0},
+		"cut off, cleans up": {0, cutOff, 9 * s, 0, 0},
+		"cut off, continues": {0, cutOff, 13 * s, 3 * s, 3 * s},
+		"hung, cleans up":    {0, func(c scene) { c.Hang() }, 9 * s, 0, 0},
+		"restart wait":       {0, func(c scene) { c.Forget() }, 5 * s, 0, 0},
+		"restart, unnoticed": {0, func(c scene) { c.Forget() }, s / 2, 0, 0},
+		"MaxHold, stops":     {s / 2, func(c scene) { <-c.Done() }, 0, 0, 0},
+		"MaxHold, continues": {s / 2, func(scene) {}, s, s / 2, 0},
+		"closed, continues":  {0, func(c scene) { _ = c.locker.Close() }, 12 * s, 12 * s, 2 * s},
+		"deleted":            {0, deleteKey, 2 * s, 2 * s, 2 * s},
+		"deleted, unnoticed": {0, deleteKey, s / 2, s / 2, s / 2},
+	} {
+		for method, call := range workCalls {
+			inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
+				var log logBook
+				var got time.Duration
+				l := nodes.Locker(redlock.Config{MaxHold: c.maxHold, Logger: log.logger(), Observer: &redlock.Observer{
+					Overran: func(_ context.Context, o redlock.Overrun) { got += o.By },
+				}})
+				_ = call(t.Context(), l, "k", func(ctx context.Context) error {
+					end := time.After(c.returnsAt)
+					synctest.Wait()
+					c.event(scene{ctx, nodes, l})
+					<-end
+					return nil
+				})
+				want := c.want
+				if method == "Once" {
+					want = c.wantOfJob
+				}
+				warnings := strings.Count(log.String(), `outlived its lease" key=k`)
+				if got != want || warnings != min(int(want/time.Millisecond), 1) {
+					t.Errorf("%s, %s: got %v, want %v; logged:\n%s", name, method, got, want, &log)
+				}
+			})
+		}
+	}
+}

@@ -3,6 +3,14 @@
 // each certificate is obtained by only one host.
 //
 //	certmagic.Default.Storage = certmagiclock.New(storage, locker)
+//
+// The package supports [redlock.Plain] mode. It ignores [redlock.Config.MaxWait] and
+// [redlock.Config.NoRenew], because certmagic expects to wait for as long as another host needs to
+// obtain a certificate. Keys begin with "certmagic/", so a restricted Redis user needs the pattern
+// ~certmagic/*.
+//
+// If a host loses its lease, for example to [redlock.Config.MaxHold], certmagic cannot abort the request
+// in progress, so two hosts may each obtain a certificate.
 package certmagiclock
 
 import (
@@ -41,7 +49,7 @@ func New(storage certmagic.Storage, l *redlock.Locker) *Storage {
 // Lock implements [certmagic.Locker]. It blocks until it acquires the key "certmagic/"+name or ctx
 // is done. It returns the errors of [redlock.Locker.Lock], and holds nothing after an error.
 func (s *Storage) Lock(ctx context.Context, name string) error {
-	lease, err := s.locker.Lock(ctx, keyPrefix+name)
+	lease, err := s.locker.WithMaxWait(0).WithRenewal().Lock(ctx, keyPrefix+name)
 	if err != nil {
 		return err
 	}
@@ -52,7 +60,7 @@ func (s *Storage) Lock(ctx context.Context, name string) error {
 // TryLock implements [certmagic.TryLocker]. It returns false and a nil error if another owner holds
 // the lock. In all other respects, it behaves like [redlock.Locker.TryLock].
 func (s *Storage) TryLock(ctx context.Context, name string) (bool, error) {
-	lease, err := s.locker.TryLock(ctx, keyPrefix+name)
+	lease, err := s.locker.WithMaxWait(0).WithRenewal().TryLock(ctx, keyPrefix+name)
 	switch {
 	case errors.Is(err, redlock.ErrHeld):
 		return false, nil

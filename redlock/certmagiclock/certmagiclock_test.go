@@ -26,9 +26,6 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// patient gives nodes time to answer on a busy machine.
-var patient = redlock.Config{NodeTimeout: time.Minute}
-
 // issuer signs certificates locally, and counts them.
 type issuer struct{ issued atomic.Int32 }
 
@@ -36,7 +33,7 @@ func (i *issuer) IssuerKey() string { return "test" }
 
 func (i *issuer) Issue(_ context.Context, csr *x509.CertificateRequest) (*certmagic.IssuedCertificate, error) {
 	i.issued.Add(1)
-	time.Sleep(100 * time.Millisecond) // let the other hosts arrive
+	time.Sleep(30 * time.Second) // as long as a DNS challenge may take
 	_, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return nil, err
@@ -47,34 +44,40 @@ func (i *issuer) Issue(_ context.Context, csr *x509.CertificateRequest) (*certma
 }
 
 // Of three hosts that need a certificate at the same moment, one obtains it.
-func TestOneHostObtains(t *testing.T) {
-	nodes, files, ca := redlocktest.Start(t, 3), &certmagic.FileStorage{Path: t.TempDir()}, &issuer{}
-	var hosts sync.WaitGroup
-	for range 3 {
-		storage := certmagiclock.New(files, nodes.Locker(patient))
-		var cfg *certmagic.Config
-		cache := certmagic.NewCache(certmagic.CacheOptions{Logger: zap.NewNop(),
-			GetConfigForCert: func(certmagic.Certificate) (*certmagic.Config, error) { return cfg, nil }})
-		t.Cleanup(cache.Stop)
-		cfg = certmagic.New(cache, certmagic.Config{Storage: storage, Issuers: []certmagic.Issuer{ca}, Logger: zap.NewNop()})
-		hosts.Go(func() {
-			if err := cfg.ObtainCertSync(t.Context(), "example.com"); err != nil {
-				t.Error(err)
-			}
-		})
-	}
-	hosts.Wait()
-	if got := ca.issued.Load(); got != 1 {
-		t.Errorf("%d certificates were issued, want 1", got)
-	}
+func TestOneHostObtains(t *testing.T) { withEachConfig(t, testOneHostObtains) }
+
+func testOneHostObtains(t *testing.T, cfg redlock.Config) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes, files, ca := redlocktest.Start(t, 3), &certmagic.FileStorage{Path: t.TempDir()}, &issuer{}
+		var hosts sync.WaitGroup
+		for range 3 {
+			storage := certmagiclock.New(files, nodes.Locker(cfg))
+			var magic *certmagic.Config
+			cache := certmagic.NewCache(certmagic.CacheOptions{Logger: zap.NewNop(),
+				GetConfigForCert: func(certmagic.Certificate) (*certmagic.Config, error) { return magic, nil }})
+			t.Cleanup(cache.Stop)
+			magic = certmagic.New(cache, certmagic.Config{Storage: storage, Issuers: []certmagic.Issuer{ca}, Logger: zap.NewNop()})
+			hosts.Go(func() {
+				if err := magic.ObtainCertSync(t.Context(), "shop.test"); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		hosts.Wait()
+		if got := ca.issued.Load(); got != 1 {
+			t.Errorf("%d certificates were issued, want 1", got)
+		}
+	})
 }
 
 // TryLock reports whether another host holds the lock, and Unlock releases it. A caller that has lost
 // the lock does not release the next caller's lock on the same host.
-func TestTryLock(t *testing.T) {
+func TestTryLock(t *testing.T) { withEachConfig(t, testTryLock) }
+
+func testTryLock(t *testing.T, cfg redlock.Config) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := redlocktest.Start(t, 3)
-		a, b := certmagiclock.New(nil, nodes.Locker(redlock.Config{})), certmagiclock.New(nil, nodes.Locker(redlock.Config{}))
+		a, b := certmagiclock.New(nil, nodes.Locker(cfg)), certmagiclock.New(nil, nodes.Locker(cfg))
 		try := func(host certmagic.TryLocker, want bool) {
 			t.Helper()
 			if got, err := host.TryLock(t.Context(), "k"); got != want || err != nil {
@@ -100,11 +103,13 @@ func TestTryLock(t *testing.T) {
 }
 
 // Before certmagic tries again, a host that has lost its lock waits for it again.
-func TestRenewLockLease(t *testing.T) {
+func TestRenewLockLease(t *testing.T) { withEachConfig(t, testRenewLockLease) }
+
+func testRenewLockLease(t *testing.T, cfg redlock.Config) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := redlocktest.Start(t, 3)
-		cutOff := nodes.Locker(redlock.Config{})
-		a, b := certmagiclock.New(nil, cutOff), certmagiclock.New(nil, nodes.Locker(redlock.Config{}))
+		cutOff := nodes.Locker(cfg)
+		a, b := certmagiclock.New(nil, cutOff), certmagiclock.New(nil, nodes.Locker(cfg))
 		check := func(what string, err error, fails bool) {
 			t.Helper()
 			if (err != nil) != fails {
@@ -163,5 +168,18 @@ func TestLogsHaveNoPassword(t *testing.T) {
 				}
 			}
 		}
+	}
+}
+
+// withEachConfig runs test with each setting that an adapter might depend on.
+func withEachConfig(t *testing.T, test func(*testing.T, redlock.Config)) {
+	for name, cfg := range map[string]redlock.Config{
+		"default": {},
+		"README":  {MaxWait: 10 * time.Second},
+		"NoRenew": {NoRenew: true},
+		"Plain":   {Mode: redlock.Plain},
+	} {
+		cfg.Logger = slog.New(slog.DiscardHandler)
+		t.Run(name, func(t *testing.T) { test(t, cfg) })
 	}
 }

@@ -68,15 +68,16 @@ func Example_robfigCron() {
 	once := func(name string, atLeast time.Duration) cron.JobWrapper {
 		return func(job cron.Job) cron.Job {
 			return cron.FuncJob(func() {
-				err := locker.Once(context.Background(), "cron/"+name, atLeast, func(context.Context) error { job.Run(); return nil })
-				if err != nil && !errors.Is(err, redlock.ErrHeld) { // ErrHeld means that another process got the job
+				err := locker.WithMaxWait(0).Once(context.Background(), "cron/"+name, atLeast, func(context.Context) error { job.Run(); return nil })
+				skipped := redlock.NotStarted(err) && errors.Is(err, redlock.ErrHeld) // another process got the job
+				if err != nil && !skipped {
 					log.Print(err)
 				}
 			})
 		}
 	}
 	schedule := cron.New()
-	id, err := schedule.AddJob("0 3 * * *", cron.NewChain(once("report", 10*time.Second)).Then(cron.FuncJob(report)))
+	id, err := schedule.AddJob("0 3 * * *", cron.NewChain(once("report", time.Hour)).Then(cron.FuncJob(report)))
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -9,6 +9,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/tus/tusd/v2/pkg/filestore"
@@ -20,17 +21,16 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/tusdlock"
 )
 
-// patient gives nodes time to answer on a busy machine.
-var patient = redlock.Config{NodeTimeout: time.Minute}
-
 // A client whose connection hangs resumes its upload on another host, which sees the data stored so
 // far.
-func TestSecondUploadTakesOver(t *testing.T) {
+func TestSecondUploadTakesOver(t *testing.T) { withEachConfig(t, testSecondUploadTakesOver) }
+
+func testSecondUploadTakesOver(t *testing.T, cfg redlock.Config) {
 	nodes, dir := redlocktest.Start(t, 3), t.TempDir()
 	host := func() string {
 		composer := handler.NewStoreComposer()
 		filestore.New(dir).UseIn(composer)
-		tusdlock.New(nodes.Locker(patient)).UseIn(composer)
+		tusdlock.New(nodes.Locker(cfg)).UseIn(composer)
 		h, err := handler.NewHandler(handler.Config{BasePath: "/", StoreComposer: composer, Logger: slog.New(slog.NewTextHandler(io.Discard, nil)), NetworkTimeout: time.Minute})
 		if err != nil {
 			t.Fatal(err)
@@ -94,7 +94,9 @@ func TestSecondUploadTakesOver(t *testing.T) {
 
 // A request whose lease is lost is aborted even if its client hangs. With Middleware, it gets a status
 // that makes clients resume.
-func TestLostLease(t *testing.T) {
+func TestLostLease(t *testing.T) { withEachConfig(t, testLostLease) }
+
+func testLostLease(t *testing.T, cfg redlock.Config) {
 	for want, wrap := range map[string]func(http.Handler) http.Handler{
 		"400 Bad Request: ERR_UPLOAD_INTERRUPTED": func(h http.Handler) http.Handler { return h },
 		"503 Service Unavailable: ERR_LOCK_LOST":  tusdlock.Middleware,
@@ -102,7 +104,7 @@ func TestLostLease(t *testing.T) {
 		nodes, dir := redlocktest.Start(t, 3), t.TempDir()
 		composer, store := handler.NewStoreComposer(), filestore.New(dir)
 		store.UseIn(composer)
-		tusdlock.New(nodes.Locker(redlock.Config{TTL: 2 * time.Second, NodeTimeout: time.Minute})).UseIn(composer)
+		tusdlock.New(nodes.Locker(cfg).WithTTL(2 * time.Second)).UseIn(composer)
 		h, err := handler.NewHandler(handler.Config{BasePath: "/", StoreComposer: composer, Logger: slog.New(slog.NewTextHandler(io.Discard, nil)), NetworkTimeout: time.Minute})
 		if err != nil {
 			t.Fatal(err)
@@ -139,10 +141,12 @@ func TestLostLease(t *testing.T) {
 }
 
 // The guarantees that tusd's own memorylocker test checks.
-func TestAsMemoryLocker(t *testing.T) {
+func TestAsMemoryLocker(t *testing.T) { withEachConfig(t, testAsMemoryLocker) }
+
+func testAsMemoryLocker(t *testing.T, cfg redlock.Config) {
 	nodes := redlocktest.Start(t, 3)
 	newLock := func() handler.Lock {
-		l, err := tusdlock.New(nodes.Locker(patient)).NewLock("one")
+		l, err := tusdlock.New(nodes.Locker(cfg)).NewLock("one")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -171,5 +175,46 @@ func TestAsMemoryLocker(t *testing.T) {
 	}
 	if err := second.Unlock(); err != nil {
 		t.Error(err)
+	}
+}
+
+// A request waits for as long as tusd allows, and then gets tusd's own error. In Plain mode, hosts
+// exclude each other too, but the holder is never asked to release the upload.
+func TestWaitsForTusdsTimeout(t *testing.T) { withEachConfig(t, testWaitsForTusdsTimeout) }
+
+func testWaitsForTusdsTimeout(t *testing.T, cfg redlock.Config) {
+	for _, cfg.Mode = range []redlock.Mode{redlock.Fenced, redlock.Plain} {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := redlocktest.Start(t, 3)
+			first, _ := tusdlock.New(nodes.Locker(cfg)).NewLock("one")
+			second, _ := tusdlock.New(nodes.Locker(cfg)).NewLock("one")
+			asked := make(chan struct{}, 1)
+			if err := first.Lock(t.Context(), func() { asked <- struct{}{} }); err != nil {
+				t.Fatal(err)
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second) // the default AcquireLockTimeout
+			defer cancel()
+			if err := second.Lock(ctx, func() {}); !errors.Is(err, handler.ErrLockTimeout) || ctx.Err() == nil {
+				t.Errorf("mode %v: got %v, want ErrLockTimeout after 20 s", cfg.Mode, err)
+			}
+			if wasAsked := len(asked) > 0; wasAsked != (cfg.Mode == redlock.Fenced) {
+				t.Errorf("mode %v: the holder was asked to release: %t", cfg.Mode, wasAsked)
+			}
+			if err := errors.Join(first.Unlock(), second.Lock(t.Context(), func() {})); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+}
+
+// withEachConfig runs test with each setting that an adapter might depend on.
+func withEachConfig(t *testing.T, test func(*testing.T, redlock.Config)) {
+	for name, cfg := range map[string]redlock.Config{
+		"default": {},
+		"README":  {MaxWait: 10 * time.Second},
+		"NoRenew": {NoRenew: true},
+	} {
+		cfg.NodeTimeout = time.Minute // Give the nodes time to answer on a busy machine.
+		t.Run(name, func(t *testing.T) { test(t, cfg) })
 	}
 }

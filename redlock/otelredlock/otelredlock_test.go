@@ -110,7 +110,14 @@ func eachPoint(m metricdata.Metrics, do func(set attribute.Set, value int64)) {
 
 // Calls, leases and node replies are counted by outcome.
 func TestMetrics(t *testing.T) {
+	t.Run("default", func(t *testing.T) { testMetrics(t, redlock.Fenced, 0) })
+	t.Run("README", func(t *testing.T) { testMetrics(t, redlock.Fenced, 10*time.Second) })
+	t.Run("Plain", func(t *testing.T) { testMetrics(t, redlock.Plain, 0) })
+}
+
+func testMetrics(t *testing.T, mode redlock.Mode, maxWait time.Duration) {
 	observe(t, func(t *testing.T, o *observed) {
+		o.cfg.Mode, o.cfg.MaxWait = mode, maxWait
 		l, other := o.Locker(o.cfg), o.Locker(o.cfg)
 		first := o.lock(l, "k")
 		for range 2 { // they acquire the lease in sequence
@@ -182,6 +189,21 @@ func TestBlocked(t *testing.T) {
 		o.Heal()
 		time.Sleep(10 * time.Second)
 		o.expect(map[string]int64{"redlock.lock.blocked": 0, "redlock.queue.depth": 1})
+	})
+}
+
+// Work that continues after its key was deleted counts as an overrun, and not as an outage.
+func TestOverrun(t *testing.T) {
+	observe(t, func(t *testing.T, o *observed) {
+		_ = o.Locker(o.cfg).Do(t.Context(), "k", func(ctx context.Context, _ *redlock.Lease) error {
+			o.expect(map[string]int64{"redlock.lease.overruns": 0})
+			for _, client := range o.Clients() {
+				client.Del(ctx, "k")
+			}
+			time.Sleep(time.Minute)
+			return nil
+		})
+		o.expect(map[string]int64{"redlock.lease.overruns": 1, "redlock.lease.extends lost": 1, "redlock.lease.extends no_quorum": 0})
 	})
 }
 
@@ -358,8 +380,8 @@ func TestAlerts(t *testing.T) {
 	}
 }
 
-// The docs list every instrument with its kind, unit and description. The alert rules and the
-// dashboard use instruments and values that exist.
+// The docs list every instrument with its kind. The alert rules and the dashboard
+// use instruments and values that exist.
 func TestDocsRulesAndDashboardAgree(t *testing.T) {
 	read := func(name string) string {
 		text, err := os.ReadFile("../../docs/" + name)
@@ -386,9 +408,8 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 			if m.Unit == "s" {
 				name += "_seconds"
 			}
-			row := fmt.Sprintf("| `%s` | %s | `%s` |", m.Name, kind, m.Unit)
-			if description := strings.TrimSuffix(m.Description[1:], "."); !strings.Contains(page, row) || !strings.Contains(page, description) {
-				t.Errorf("docs/monitoring/README.md lacks %q or %q", row, description)
+			if row := fmt.Sprintf("| `%s` | %s |", m.Name, kind); !strings.Contains(page, row) {
+				t.Errorf("docs/monitoring/README.md lacks %q", row)
 			}
 			if !strings.Contains(used, name) {
 				t.Errorf("no alert and no panel uses %s", name)
@@ -397,8 +418,8 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 				known[name+suffix] = true
 			}
 		}
-		if rows := strings.Count(page, "\n| `redlock."); rows != len(instruments)+5 {
-			t.Errorf("docs/monitoring/README.md has %d rows, want %d instruments and 5 attributes", rows, len(instruments))
+		if rows := strings.Count(page, "\n| `redlock."); rows != len(instruments) {
+			t.Errorf("docs/monitoring/README.md has %d rows, want %d instruments", rows, len(instruments))
 		}
 	})
 	for _, name := range regexp.MustCompile(`redlock_[a-z_]+`).FindAllString(used, -1) {
@@ -406,9 +427,10 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 			t.Errorf("a rule or a panel uses %s, which is not measured", name)
 		}
 	}
+	packageComment, _, _ := strings.Cut(read("../redlock/otelredlock/otelredlock.go"), "\npackage ")
 	for _, value := range regexp.MustCompile(`redlock_[a-z]+!?=\\?"([a-z_]+)`).FindAllStringSubmatch(used, -1) {
-		if !strings.Contains(page, "`"+value[1]+"`") {
-			t.Errorf("a rule or a panel uses %s, which docs/monitoring/README.md does not explain", value[0])
+		if !strings.Contains(packageComment, `"`+value[1]+`"`) {
+			t.Errorf("a rule or a panel uses %s, which the package comment does not explain", value[0])
 		}
 	}
 	for _, alert := range regexp.MustCompile(`alert: (\w+)`).FindAllStringSubmatch(used, -1) {

@@ -2,7 +2,6 @@ package main
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -18,7 +17,8 @@ import (
 type balancer struct {
 	t        *testing.T
 	mu       sync.Mutex
-	replicas []replica // guarded by mu; the replicas that receive traffic
+	replicas []replica        // guarded by mu; the replicas that receive traffic
+	picks    [tenantCount]int // guarded by mu; how many requests each tenant has had
 }
 
 // add waits until a replica is ready, and then routes traffic to it.
@@ -47,10 +47,12 @@ func (b *balancer) retireOldest() {
 	must(b.t, r.Wait())
 }
 
-func (b *balancer) pick(int) string {
+// pick sends each tenant's requests to the replicas in turn.
+func (b *balancer) pick(tenant int) string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.replicas[rand.N(len(b.replicas))].addr
+	b.picks[tenant]++
+	return b.replicas[(tenant+b.picks[tenant])%len(b.replicas)].addr
 }
 
 // owners waits until every tenant has an owner, and returns the owners' addresses.
@@ -81,14 +83,14 @@ func (b *balancer) measure(name string, tolerated float64, target func(tenant in
 	var requests sync.WaitGroup
 	over := make(chan struct{})
 	requests.Go(func() {
-		for due := time.Tick(10 * time.Millisecond); ; {
+		for i, due := 0, time.Tick(10*time.Millisecond); ; i++ {
 			select {
 			case <-over:
 				return
 			case <-due:
 			}
 			requests.Go(func() {
-				tenant, began := rand.N(tenantCount), time.Now()
+				tenant, began := i%tenantCount, time.Now()
 				err := order(target(tenant), tenant, header)
 				mu.Lock()
 				defer mu.Unlock()

@@ -1,11 +1,9 @@
 package node
 
 import (
-	"bufio"
 	"context"
 	"crypto/tls"
 	"errors"
-	"io"
 	"net"
 	"sync"
 	"sync/atomic"
@@ -42,6 +40,9 @@ type connector struct {
 	random float64
 	// dialingSince is the monotonic time at which [connector.connect] began to dial, or 0 if it is not dialing.
 	dialingSince atomic.Int64
+	// unfinished is the dial that [connector.connect] has stopped waiting for, until its next call.
+	unfinished atomic.Pointer[<-chan dialResult]
+	route      access.Route
 
 	mu      sync.Mutex // guards the fields below
 	state   state
@@ -113,13 +114,20 @@ func (c *connector) situation(now clock.Instant) situation {
 	defer c.mu.Unlock()
 	return situation{
 		state: c.state, unit: c.unit(), opening: c.usualOpening(), deadline: deadline,
-		trip: time.Duration(c.node.clock.minRTT.Load()), reconnect: c.opening + reconnectTrips*c.node.RTT(),
+		hasHandshake: c.hasHandshake(),
+		trip:         c.trip(), reconnect: c.opening + reconnectTrips*c.node.RTT(),
 		ttl: min(time.Duration(c.node.queue.longestTTL.Load()), c.node.cfg.MaxWait), // A job's key can last for days.
 	}
 }
 
 // usualOpening returns how long the last successful dial took, up to the timeout. mu must be held.
 func (c *connector) usualOpening() time.Duration { return min(c.opening, c.node.cfg.Timeout) }
+
+func (c *connector) hasHandshake() bool {
+	return c.node.options.TLSConfig != nil || c.route.HasHandshake(c.trip())
+}
+
+func (c *connector) trip() time.Duration { return time.Duration(c.node.clock.minRTT.Load()) }
 
 func (c *connector) unit() time.Duration { return min(c.node.cfg.Timeout, longestUnit) }
 
@@ -146,31 +154,91 @@ func (c *connector) awaitTurn(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// begin records the start of an attempt, and returns how long it may take if it is a candidate.
-func (c *connector) begin() (limit time.Duration) {
+// limits are the time limits of one attempt.
+type limits struct {
+	overdue time.Duration // a healthy server has finished its handshake by then
+	connect time.Duration // for the dial, unless it is waiting for a handshake
+	// handshake is for a dial that is waiting for a handshake. It is 0 if such a dial gets no extra time.
+	handshake time.Duration
+}
+
+func (l limits) total() time.Duration { return max(l.connect, l.handshake) }
+
+// begin records the start of an attempt, and returns its limits if it is a candidate.
+func (c *connector) begin() limits {
+	now := clock.Now()
+	s := c.situation(now)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.history.begin(clock.Now().Mono(), c.random)
-	return openingTrips * min(c.unit()+c.opening, c.node.cfg.Timeout)
+	usual := openingTrips * min(c.unit()+c.opening, c.node.cfg.Timeout)
+	limit := limits{overdue: usual, connect: usual, handshake: c.history.handshakeLimit(now.Mono(), s)}
+	c.history.begin(now.Mono(), c.random)
+	return limit
+}
+
+// dialResult is the result of a dial that runs on its own goroutine.
+type dialResult struct {
+	dialed
+	err error
 }
 
 // connect opens the connection for requests.
 //
-// While the node is up, callers are waiting, so connect dials immediately and gives up soon. Once
-// the node counts as slow, only holders are waiting, and the dial lasts for as long as they would.
-func (c *connector) connect() (_ dialed, err error) {
+// While the node is up, callers are waiting, so connect dials immediately and fails after three
+// timeouts. A pending handshake continues nevertheless, and the next call waits for it. Once the node
+// counts as slow, only holders are waiting, and the dial lasts for as long as they would.
+func (c *connector) connect() (dialed, error) {
 	n := c.node
-	c.enter(connecting)
-	limit := openingTrips * n.cfg.Timeout
-	if n.Down() != nil {
-		if err := c.awaitTurn(n.ctx); err != nil {
-			return dialed{}, err
+	result := c.unfinished.Swap(nil)
+	if result == nil {
+		c.enter(connecting)
+		if n.Down() != nil {
+			if err := c.awaitTurn(n.ctx); err != nil {
+				return dialed{}, err
+			}
 		}
+		result = new(inBackground(n.ctx, c.dial))
 	}
+	var giveUp <-chan time.Time
+	if !isSlow(n.Down()) { // A dial that times out itself has a better error, so it goes first.
+		giveUp = time.After(openingTrips*n.cfg.Timeout + c.unit()/10)
+	}
+	select {
+	case r := <-*result:
+		return r.dialed, r.err
+	case <-giveUp:
+		c.unfinished.Store(result)
+		return dialed{}, context.DeadlineExceeded
+	case <-n.ctx.Done():
+		return dialed{}, n.ctx.Err()
+	}
+}
+
+// inBackground runs dial on its own goroutine. If ctx is done before the result has been received, the
+// goroutine closes the connection. Nothing waits for it, because a user's Dialer may ignore its context.
+func inBackground(ctx context.Context, dial func() (dialed, error)) <-chan dialResult {
+	result := make(chan dialResult)
+	go func() {
+		opened, err := dial()
+		select {
+		case result <- dialResult{opened, err}:
+		case <-ctx.Done():
+			if err == nil {
+				_ = opened.Close()
+			}
+		}
+	}()
+	return result
+}
+
+// dial opens a connection, while candidates race it.
+func (c *connector) dial() (dialed, error) {
+	n := c.node
+	limit := c.begin()
+	limit.connect = openingTrips * n.cfg.Timeout
 	if isSlow(n.Down()) {
-		limit = max(limit, n.cfg.MaxWait)
+		limit.connect = max(limit.connect, n.cfg.MaxWait)
 	}
-	c.begin()
 	c.dialingSince.Store(int64(clock.Now().Mono()))
 	defer c.dialingSince.Store(0)
 	ctx, cancel := context.WithCancel(n.ctx)
@@ -195,37 +263,66 @@ func (c *connector) connect() (_ dialed, err error) {
 // subscribe opens a connection for a subscription.
 func (c *connector) subscribe(ctx context.Context, _, _ string) (net.Conn, error) {
 	c.begin()
-	opened, err := c.open(ctx, openingTrips*c.node.cfg.Timeout, nil)
+	opened, err := c.open(ctx, limits{connect: openingTrips * c.node.cfg.Timeout}, nil)
 	return opened.Conn, err
 }
 
-// open dials the node, gives up after limit, and records the result unless ctx is canceled. silent
-// is the connection on which a reply is overdue, or nil.
-func (c *connector) open(ctx context.Context, limit time.Duration, silent net.Conn) (dialed, error) {
+// open dials the node, and records the result unless ctx is canceled. silent is the connection on which
+// a reply is overdue, or nil.
+func (c *connector) open(ctx context.Context, limit limits, silent net.Conn) (dialed, error) {
 	o, began := c.node.options, clock.Now().Mono()
-	bounded, cancel := context.WithTimeout(ctx, limit)
-	defer cancel()
-	conn, err := Dialer(o, limit)(bounded, o.Network, o.Addr)
-	took := clock.Now().Mono() - began
-	isPrompt := took < c.promptly()
-	c.mu.Lock()
-	isOutdated := c.history.last == answered && c.history.at > began
-	if err == nil {
-		c.opening = took
+	record := func(r result, took time.Duration) {
+		c.mu.Lock()
+		isOutdated := c.history.last == answered && c.history.at > began
+		c.mu.Unlock()
+		if !isOutdated && !errors.Is(ctx.Err(), context.Canceled) {
+			c.record(r, took)
+		}
 	}
-	c.mu.Unlock()
+	conn, err := c.callDialer(ctx, limit, func() { record(stalled, 0) })
+	took := clock.Now().Mono() - began
 	switch {
-	case errors.Is(ctx.Err(), context.Canceled), isOutdated:
 	case err == nil:
-		c.record(waited, took)
-	case isPrompt:
-		c.record(answered, 0)
-	case leavesNoHandshake(o, err) && !isStalledTLSServer(silent):
-		c.record(waited, 0)
+		c.mu.Lock()
+		c.opening = took
+		c.mu.Unlock()
+		record(waited, took)
+	case took < c.promptly():
+		record(answered, 0)
+	case (leavesNoHandshake(o, err) || c.route.IsPlain(c.trip())) && !isStalledTLSServer(silent):
+		record(waited, 0)
 	default:
-		c.record(stalled, 0)
+		record(stalled, 0)
 	}
 	return dialed{conn, began}, err
+}
+
+// callDialer returns the result of the node's Dialer, or an error as soon as ctx is done. It calls onStall
+// if it continues to wait for a handshake that is overdue.
+func (c *connector) callDialer(ctx context.Context, limit limits, onStall func()) (net.Conn, error) {
+	o, total := c.node.options, limit.total()
+	if o.Addr == access.FailoverAddr {
+		total = limit.connect // Only the deadline reveals a silent Sentinel, and go-redis's handshake ignores it.
+	}
+	var progress access.Progress
+	bounded, cancel := context.WithTimeout(progress.Trace(access.WithRoute(ctx, &c.route, limit.connect)), total)
+	defer cancel()
+	result := inBackground(ctx, func() (dialed, error) {
+		conn, err := Dialer(o, limit.connect)(bounded, o.Network, o.Addr)
+		return dialed{Conn: conn}, err
+	})
+	for overdue := time.After(limit.overdue); ; {
+		select {
+		case r := <-result:
+			return r.Conn, r.err
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		case <-overdue:
+			if limit.handshake > 0 && !progress.IsConnecting() {
+				onStall()
+			}
+		}
+	}
 }
 
 // leavesNoHandshake reports whether a dial that failed with err has cost the server nothing. Any
@@ -240,119 +337,10 @@ func leavesNoHandshake(o *redis.Options, err error) bool {
 // kernel. If a dial times out nevertheless, no packets are being dropped: the server's listen queue is
 // full. A quick retry would then arrive just as the stall ends, and double the handshakes that delay
 // the renewals. That cost 1,000 holders up to half of their leases.
+//
+// Only Linux reveals this. If packets are dropped just after the acknowledgment, a process without leases
+// reconnects as slowly as after a stall.
 func isStalledTLSServer(c net.Conn) bool {
 	secure, ok := c.(*tls.Conn)
 	return ok && isAcknowledged(secure.NetConn())
 }
-
-// rival describes the read or write that candidates race. The zero rival is a dial.
-type rival struct {
-	conn      net.Conn
-	headStart time.Duration // the time before the first candidate
-	replicas  int           // how many replicas must confirm a write on a candidate
-}
-
-// race enters state silent. It opens one candidate after another until one answers, and then calls won.
-//
-// The returned function ends the race and enters state ready. It first lets a candidate in progress
-// reach the age of patience. Its caller owns the winner, whose Conn is nil if no candidate has answered.
-func (c *connector) race(r rival, won func()) (end func(patience time.Duration) (winner dialed)) {
-	c.enter(silent)
-	ctx, stop := context.WithCancel(c.node.ctx)
-	winners := make(chan dialed, 1)
-	// A user's Dialer may ignore its context, so only Close waits for the candidates.
-	var mu sync.Mutex // makes stopping the race and delivering its winner exclusive
-	var inProgress atomic.Int32
-	var newest atomic.Int64 // monotonic time at which the last candidate began
-	try := func(ctx context.Context, limit time.Duration) {
-		defer inProgress.Add(-1)
-		candidate, ok := c.tryCandidate(ctx, limit, r)
-		mu.Lock()
-		defer mu.Unlock()
-		if ok && ctx.Err() != nil {
-			_ = candidate.Close()
-		} else if ok {
-			winners <- candidate
-			stop()
-			won()
-		}
-	}
-	c.node.cfg.Background.Go(func() {
-		select {
-		case <-time.After(r.headStart):
-		case <-ctx.Done():
-		}
-		for err := c.awaitTurn(ctx); err == nil; {
-			attempt, abandon := context.WithCancel(ctx)
-			newest.Store(int64(clock.Now().Mono()))
-			inProgress.Add(1)
-			limit := c.begin()
-			c.node.cfg.Background.Go(func() { try(attempt, limit) })
-			expired := time.Now().Add(limit)
-			err = c.awaitTurn(ctx)
-			time.AfterFunc(time.Until(expired), abandon) // A last chance must not cut a slow dial short.
-		}
-	})
-	return func(patience time.Duration) (winner dialed) {
-		for range lastChances { // One may begin during the wait for the candidate before it.
-			left := time.Duration(newest.Load()) + patience - clock.Now().Mono()
-			if left <= 0 || inProgress.Load() == 0 {
-				break
-			}
-			select {
-			case <-time.After(left):
-			case <-ctx.Done():
-			}
-		}
-		mu.Lock()
-		stop()
-		close(winners)
-		mu.Unlock()
-		winner = <-winners
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		if c.state = ready; winner.Conn != nil {
-			c.history.overtakes++
-		}
-		return winner
-	}
-}
-
-// tryCandidate opens a connection within limit, and waits until the node answers on it or ctx is done.
-//
-// Any reply to PING counts, including an error, so the candidate needs no password. A former master
-// answers too, so if holders are waiting for replicas, those must confirm a write as well.
-func (c *connector) tryCandidate(ctx context.Context, limit time.Duration, r rival) (_ dialed, ok bool) {
-	candidate, err := c.open(ctx, limit, r.conn)
-	if err != nil {
-		return dialed{}, false
-	}
-	keep := context.AfterFunc(ctx, func() { _ = candidate.Close() })
-	if _, err = io.WriteString(candidate, "*1\r\n$4\r\nPING\r\n"); err == nil {
-		_, err = bufio.NewReader(candidate).ReadSlice('\n')
-	}
-	ok = err == nil && (r.replicas == 0 || c.isConfirmed(ctx, candidate, r.replicas))
-	if ok = keep() && ok; !ok {
-		_ = candidate.Close()
-	}
-	return candidate, ok
-}
-
-// isConfirmed reports whether the given number of replicas confirm a write on conn within half the
-// timeout. It leaves conn open.
-func (c *connector) isConfirmed(ctx context.Context, conn net.Conn, replicas int) bool {
-	o := *c.node.options
-	o.Dialer = func(context.Context, string, string) (net.Conn, error) { return borrowed{conn}, nil }
-	client := Connect(ctx, &o, c.node.cfg.Timeout)
-	defer client.Close()
-	have, err := Replicated(ctx, client, replicas)
-	if err == nil && have < replicas {
-		c.record(unconfirmed, 0)
-	}
-	return err == nil && have >= replicas
-}
-
-// borrowed is a connection that outlives the client that uses it.
-type borrowed struct{ net.Conn }
-
-func (borrowed) Close() error { return nil }

@@ -10,8 +10,26 @@ import (
 //
 // A TLS handshake costs Redis as much as dozens of locks, and Redis performs it even if the client
 // has given up. When a stall ends, the server works through all pending handshakes while renewals
-// wait behind them. So attempts that cost the server nothing are repeated quickly, and those that
-// leave a handshake pending are repeated rarely.
+// wait behind them. So one rule covers every kind of outage: a process adds no handshake while the
+// server may still be working on its last one, or on those of its fleet. It waits for that handshake
+// instead. Attempts that cost the server nothing are repeated quickly. With the default timeout:
+//
+//	last result                               next attempt
+//	timely reply, prompt refusal, hang-up     immediately
+//	the attempt never reached the server      after about 1 s
+//	slow reply or dial                        after twice the time that it took
+//	the same, behind a fleet's handshakes     after about 8 s
+//	a handshake may be pending                after the time that the node has been failing, up to
+//	                                          16 s; while the node is silent, after at least 8 s
+//	too few replicas confirm writes           immediately while a lease depends on the node or a
+//	                                          failover is likely, and otherwise after 8 s
+//
+// The exceptions are a holder's last chances, about 1 s and 250 ms before its lease would expire.
+//
+// An outage therefore lasts longer by processes × handshake time, and twice that if each process must first
+// look up the master over TLS. A lease survives if the total is within half its TTL (R9). But if a hung
+// server is replaced behind the same address, only the last chances reach its successor, so the fleet's
+// handshakes must fit into one second.
 
 // result is the last thing that a process has learned about its connections to a node.
 type result uint8
@@ -71,6 +89,8 @@ type situation struct {
 	unit time.Duration
 	// opening is how long the last successful dial took.
 	opening time.Duration
+	// hasHandshake is set if a dial is known to involve a handshake.
+	hasHandshake bool
 	// trip is the shortest round trip to the node.
 	trip time.Duration
 	// reconnect is how long reconnecting would take, judging by the last dial and the last reply.
@@ -84,6 +104,10 @@ type situation struct {
 // longestUnit keeps a raised NodeTimeout from slowing down the recovery from an outage.
 const longestUnit = 500 * time.Millisecond
 
+// handshakesTime is how long a server gets to work through a fleet's handshakes. Even with jitter, it
+// exceeds the outage that a lease with the default TTL must survive.
+const handshakesTime = 8 * time.Second
+
 // reconnectTrips is the most round trips that it takes to reconnect and renew a lease.
 const reconnectTrips = 6
 
@@ -94,6 +118,8 @@ func (h history) nextDial(s situation) time.Duration {
 	after := func(delay, shortest, longest time.Duration) time.Duration {
 		return h.attempt + time.Duration(h.jitter*float64(min(max(delay, shortest*s.unit), longest*s.unit)))
 	}
+	// A fleet's handshakes take the same time whatever the timeout is.
+	afterHandshakes := h.attempt + time.Duration(h.jitter*float64(handshakesTime))
 	failing := h.attempt - h.since
 	earliest, due := h.attempt+s.unit/2, time.Duration(0)
 	switch h.last {
@@ -103,16 +129,25 @@ func (h history) nextDial(s situation) time.Duration {
 		// Reconnecting is pointless unless the next reply takes much longer than the last one.
 		earliest = max(earliest, h.at+min(h.took, 16*s.unit))
 		due = max(after(0, 2, 2), h.at+min(2*h.took, 32*s.unit))
+		if s.state == silent && h.hasQueued(h.took, s) {
+			// The server is slow rather than the path, so an earlier last chance would not help either.
+			due, s.reconnect = max(due, afterHandshakes), 0
+		}
 	case stalled:
 		due = after(failing, 2, 32)
 		if s.state == silent { // The open connection or dial will show when the stall ends.
 			due = after(failing, 16, 32)
+			if s.hasHandshake && s.deadline != 0 {
+				due = max(due, afterHandshakes)
+			}
 		}
 	case unconfirmed:
 		// Look with every probe for as long as a failover takes, and then rarely. A user who has raised the
 		// TTL may have done so because failovers are slow.
 		if s.deadline == 0 && failing > max(14*s.unit, s.ttl*7/10) {
 			due = h.attempt + 16*s.unit
+		} else if h.hasQueued(s.opening, s) { // Only a new connection finds a new master, so merely slow down.
+			due, s.reconnect = h.attempt+3*s.opening, 0
 		}
 	}
 	due = min(due, max(earliest, s.lastChance(h.attempt)))
@@ -127,6 +162,30 @@ func (h history) nextDial(s situation) time.Duration {
 	return due
 }
 
+// hasQueued reports whether a dial or reply that took this long has probably queued behind handshakes. If
+// this process has dialed during the outage, so has the rest of its fleet. A delay that persists for longer
+// than any lease is more likely a slow path.
+func (h history) hasQueued(took time.Duration, s situation) bool {
+	isRecent := h.attempt >= h.since && h.at-h.since < max(handshakesTime, s.ttl)
+	return s.hasHandshake && isRecent && took > s.unit/4+reconnectTrips*s.trip
+}
+
+// handshakeLimit returns how long an attempt that begins now waits for its handshake, or 0 if it gets no
+// extra time for that. Giving up would forfeit its place in the server's queue. But with some Dialers, only
+// the error shows that packets are being dropped, so a candidate gives up while no lease is at stake and
+// nothing points to a stall.
+func (h history) handshakeLimit(now time.Duration, s situation) time.Duration {
+	switch {
+	case !s.hasHandshake:
+		return 0
+	case s.deadline != 0:
+		return s.deadline - now
+	case h.last == stalled, s.state == connecting && h.last != waited:
+		return 2 * handshakesTime
+	}
+	return 0
+}
+
 // lastChances is the most attempts that [situation.lastChance] grants a holder.
 const lastChances = 3
 
@@ -137,6 +196,9 @@ const lastChances = 3
 func (s situation) lastChance(after time.Duration) time.Duration {
 	fastest := reconnectTrips * s.trip
 	first, second := 2*s.unit+fastest, s.unit/2+fastest
+	if s.hasHandshake { // The rest of the fleet takes its chance at about the same time.
+		first = max(first, min(s.ttl/8, 5*longestUnit/2))
+	}
 	for _, lead := range [lastChances]time.Duration{max(first, s.unit/2+s.reconnect), first, second} {
 		if chance := s.deadline - lead; s.deadline != 0 && chance > after {
 			return chance

@@ -14,6 +14,7 @@ import (
 //	dial [RANDOM]  an attempt begins; the default of 0.5 means no jitter
 //	RESULT [TOOK]  a result is recorded
 //	STATE          the connector enters a state
+//	handshake      dials involve a handshake
 //	overtaken      a candidate has answered first
 //	holder TIME    a holder waits until TIME; 0s means that none does
 //	opening TIME   the last successful dial took TIME
@@ -41,6 +42,8 @@ func TestSchedule(t *testing.T) {
 				random := 0.5
 				_, _ = fmt.Sscan(argument, &random)
 				h.begin(now, random)
+			case name == "handshake":
+				s.hasHandshake = true
 			case name == "overtaken":
 				h.overtakes++
 			case name == "holder" && d == 0:

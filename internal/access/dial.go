@@ -1,0 +1,172 @@
+package access
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"net"
+	"net/http/httptrace"
+	"os"
+	"reflect"
+	"runtime"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+)
+
+// This file opens a connection to one server. A dial has two stages. Until the TCP connection is open,
+// it costs the server nothing, and starting over beats waiting for TCP's retransmissions. The handshake
+// that follows costs the server the same whether or not the client waits for it.
+
+// Route is what a process remembers from its dials to one node. The zero Route is ready for use, and
+// is safe for concurrent use.
+type Route struct {
+	mu       sync.Mutex // guards the fields below
+	sessions tls.ClientSessionCache
+	usesTLS  bool
+	hasDial  bool          // a dial has succeeded
+	fastest  time.Duration // the shortest successful dial; 0 if it is known to be plain TCP
+}
+
+// HasHandshake reports whether past dials did more than open a TCP connection. A custom Dialer may hide
+// its handshake, but not that it always takes longer than trip, the shortest round trip.
+func (r *Route) HasHandshake(trip time.Duration) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.usesTLS || r.fastest > trip*5/4
+}
+
+// IsPlain reports whether past dials have shown that there is no handshake.
+func (r *Route) IsPlain(trip time.Duration) bool {
+	r.mu.Lock()
+	hasDial := r.hasDial
+	r.mu.Unlock()
+	return hasDial && !r.HasHandshake(trip)
+}
+
+func (r *Route) record(c net.Conn, took time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if _, isTLS := c.(*tls.Conn); isTLS {
+		r.usesTLS = true
+	}
+	if !r.hasDial || took < r.fastest {
+		r.hasDial, r.fastest = true, took
+	}
+}
+
+// dialSettings travel in the context, because a Dialer's signature is fixed and Dialers wrap each other.
+type dialSettings struct {
+	route        *Route
+	connectLimit time.Duration
+}
+
+type dialSettingsKey struct{}
+
+// WithRoute returns a context for a dial along route. connectLimit is the time that the dial gets
+// unless it is waiting for a handshake, which may last until ctx is done.
+func WithRoute(ctx context.Context, route *Route, connectLimit time.Duration) context.Context {
+	return context.WithValue(ctx, dialSettingsKey{}, dialSettings{route, connectLimit})
+}
+
+// ConnectLimit returns the limit that was passed to [WithRoute], or else the time until ctx's deadline,
+// or 0 if there is neither.
+func ConnectLimit(ctx context.Context) time.Duration {
+	if s, ok := ctx.Value(dialSettingsKey{}).(dialSettings); ok {
+		return s.connectLimit
+	}
+	if end, ok := ctx.Deadline(); ok {
+		return time.Until(end)
+	}
+	return 0
+}
+
+// routeOf returns the route that was passed to [WithRoute], or else a new one.
+func routeOf(ctx context.Context) *Route {
+	if s, ok := ctx.Value(dialSettingsKey{}).(dialSettings); ok {
+		return s.route
+	}
+	return new(Route)
+}
+
+// Open connects to addr with o's Dialer or TLS configuration. If o has neither, timeout limits the dial,
+// unless it is 0.
+func Open(ctx context.Context, o *redis.Options, network, addr string, timeout time.Duration) (c net.Conn, err error) {
+	var took time.Duration
+	switch {
+	case OwnDialer(o):
+		began := time.Now()
+		c, err = openCustom(ctx, o, network, addr)
+		took = time.Since(began)
+	case o.TLSConfig != nil: // With TLS, go-redis's own dialer ignores its context.
+		c, err = openTLS(ctx, o.TLSConfig, network, addr)
+	default:
+		c, err = (&net.Dialer{Timeout: timeout}).DialContext(ctx, network, addr)
+	}
+	if err == nil {
+		routeOf(ctx).record(c, took)
+	}
+	return c, err
+}
+
+// OwnDialer reports whether o uses a custom Dialer rather than go-redis's default. If so, only that
+// Dialer knows how to reach the server.
+func OwnDialer(o *redis.Options) bool {
+	if o.Dialer == nil {
+		return false
+	}
+	name := runtime.FuncForPC(reflect.ValueOf(o.Dialer).Pointer()).Name()
+	return !strings.HasPrefix(name, "github.com/redis/go-redis/v9.") || !strings.Contains(name, "NewDialer")
+}
+
+// openCustom calls o's Dialer, which has one context for both stages. If it is still opening its first
+// TCP connection after the [ConnectLimit], it fails as a [net.Dialer] would.
+func openCustom(parent context.Context, o *redis.Options, network, addr string) (net.Conn, error) {
+	var progress Progress
+	ctx, cancel := context.WithCancel(progress.Trace(parent))
+	defer cancel()
+	limit := ConnectLimit(parent)
+	if end, ok := parent.Deadline(); ok && time.Until(end) > limit {
+		defer time.AfterFunc(limit, func() {
+			if progress.isUnreachable() {
+				cancel()
+			}
+		}).Stop()
+	}
+	c, err := o.Dialer(ctx, network, addr)
+	isCutShort := errors.Is(err, context.Canceled) && ctx.Err() != nil && parent.Err() == nil
+	hidesStage := err == context.DeadlineExceeded && progress.isUnreachable()
+	if isCutShort || hidesStage {
+		err = &net.OpError{Op: "dial", Net: network, Err: os.ErrDeadlineExceeded}
+	}
+	return c, err
+}
+
+// Progress follows the first stage of a dial, in any Dialer that passes its context on to package net.
+// It is safe for concurrent use.
+type Progress struct {
+	started, ended atomic.Int32 // name lookups and TCP handshakes
+	connected      atomic.Bool
+}
+
+// Trace returns the context for the dial. Despite its name, httptrace is how package net reports this.
+func (p *Progress) Trace(ctx context.Context) context.Context {
+	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		DNSStart:     func(httptrace.DNSStartInfo) { p.started.Add(1) },
+		DNSDone:      func(httptrace.DNSDoneInfo) { p.ended.Add(1) },
+		ConnectStart: func(_, _ string) { p.started.Add(1) },
+		ConnectDone: func(_, _ string, err error) {
+			if p.ended.Add(1); err == nil {
+				p.connected.Store(true)
+			}
+		},
+	})
+}
+
+// IsConnecting reports whether the dial is known to be in its first stage.
+func (p *Progress) IsConnecting() bool { return p.started.Load() > p.ended.Load() }
+
+func (p *Progress) isUnreachable() bool { return p.started.Load() > 0 && !p.connected.Load() }

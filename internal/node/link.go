@@ -59,6 +59,7 @@ func (l *link) reconnect() {
 	l.client = connect(l.node.ctx, options, l.node.cfg.Timeout, hooks{
 		dial: l.dial, connected: l.onConnect, isBackToBack: l.backToBack.Load,
 		overdueAt: &l.wait.overdueAt, overdue: l.readOverdue, writeLarge: l.writeLarge,
+		asking: func() { l.node.askedAt.Store(int64(clock.Now().Mono())) },
 	})
 }
 

@@ -19,8 +19,8 @@ import (
 )
 
 // enableTLS opens a TLS port on each node. It returns their addresses and the certificate to trust.
-func enableTLS(ctx context.Context, bed *testbed.Bed) (addrs []string, certificate []byte, err error) {
-	certificate, key, err := newCertificate()
+func enableTLS(ctx context.Context, bed *testbed.Bed, keyBits int) (addrs []string, certificate []byte, err error) {
+	certificate, key, err := newCertificate(keyBits)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -46,9 +46,9 @@ func enableTLS(ctx context.Context, bed *testbed.Bed) (addrs []string, certifica
 }
 
 // newCertificate returns a self-signed certificate for 127.0.0.1 and its key, both in PEM. The key
-// is RSA-2048, a common choice whose handshakes are expensive for the server.
-func newCertificate() (certificate, key []byte, err error) {
-	private, err := rsa.GenerateKey(rand.Reader, 2048)
+// is RSA, a common choice whose handshakes are expensive for the server.
+func newCertificate(keyBits int) (certificate, key []byte, err error) {
+	private, err := rsa.GenerateKey(rand.Reader, keyBits)
 	if err != nil {
 		return nil, nil, err
 	}

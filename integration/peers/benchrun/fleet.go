@@ -98,6 +98,7 @@ func (t Task) openFleet(ctx context.Context) ([]Lock, error) {
 var handshakes handshakeCounter
 
 // handshakeCounter is a session cache that stores nothing. crypto/tls consults it once per handshake.
+// No session is resumed, as in a fleet whose connections are older than Redis's session timeout.
 type handshakeCounter struct{ atomic.Int64 }
 
 func (c *handshakeCounter) Get(string) (*tls.ClientSessionState, bool) {

@@ -88,6 +88,9 @@ func TestFailedReleaseNeedsACause(t *testing.T) {
 		{name: "Do waits for longer", obstacles: outage(200 * second), call: Release{Op: "Do"}, took: second},
 		{name: "Unlock gives up on nodes that are down", obstacles: down(104 * second), call: Release{Op: "Unlock", Error: "no quorum"}, took: 2 * second, hasCause: true},
 		{name: "Unlock waits for nodes that are down", obstacles: down(104 * second), call: Release{Op: "Unlock"}, took: 4 * second},
+		{name: "Unlock waits for a silent node after another has answered and gone down", obstacles: []Obstacle{
+			during(Silent, 1, 99*second, 200*second), during(Down, 2, 99*second, 200*second), during(Down, 3, 100*second+5*ms, 200*second),
+		}, call: Release{Op: "Unlock", Error: "no quorum"}, took: 7 * second, hasCause: true},
 		{name: "Unlock waits for nodes that may hang", obstacles: outage(104 * second), call: Release{Op: "Unlock"}, took: 4 * second, hasCause: true},
 		{name: "Detach gives up on nodes that are down", obstacles: down(104 * second), call: Release{Op: "Detach", Error: "no quorum"}, took: 2 * second},
 		{name: "Detach gives up when its ticket expires", obstacles: down(104 * second),

@@ -50,15 +50,17 @@ func jsonEvents(w io.Writer) func(chaos.Event) {
 // printVerdict prints the last object.
 func printVerdict(w io.Writer, r *chaos.Report, tested *command.Tested) {
 	_ = json.NewEncoder(w).Encode(struct {
-		Verdict       history.Verdict `json:"verdict"`
-		Command       string          `json:"command"`
-		Nodes         string          `json:"nodes"`
-		Costs         []history.Cost  `json:"costs,omitempty"`
-		TTL           time.Duration   `json:"ttl"`
-		MaxTTL        time.Duration   `json:"max_ttl"`
-		LongestOutage time.Duration   `json:"longest_outage"`
-		Tested        *command.Tested `json:"tested,omitempty"`
-	}{r.Verdict, r.Command, r.Nodes, r.Costs, r.TTL, r.MaxTTL, r.LongestOutage, tested})
+		Verdict       history.Verdict    `json:"verdict"`
+		Command       string             `json:"command"`
+		Nodes         string             `json:"nodes"`
+		Costs         []history.Cost     `json:"costs,omitempty"`
+		TTL           time.Duration      `json:"ttl"`
+		MaxTTL        time.Duration      `json:"max_ttl"`
+		LongestOutage time.Duration      `json:"longest_outage"`
+		Tested        *command.Tested    `json:"tested,omitempty"`
+		Faults        []chaos.FaultCount `json:"faults"`
+		Summary       string             `json:"summary"`
+	}{r.Verdict, r.Command, r.Nodes, r.Costs, r.TTL, r.MaxTTL, r.LongestOutage, tested, r.Faults, r.Summary()})
 }
 
 // verdictText returns a line for each guarantee, followed by the verdict.

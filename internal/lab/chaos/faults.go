@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
@@ -30,14 +31,15 @@ func (r *Run) Record(i testbed.Injection, v Victim) (f history.Fault) {
 		if i.Fault.Target == "holder" {
 			why = "no process was found holding a lock"
 		}
-		r.Notify(Event{At: r.Now(), Text: fmt.Sprintf("skipped %s:%s: %s", i.Fault.Kind, i.Fault.Target, why)})
+		r.announce(Event{At: r.Now(), Text: fmt.Sprintf("skipped %s:%s: %s", i.Fault.Kind, i.Fault.Target, why)})
 		return f
 	}
 	over := !i.Over.IsZero()
 	f = r.fault(i, v)
 	r.faults[fmt.Sprint(i.Fault, i.From, i.Nodes, i.Client, i.Started.UnixNano())] = f
 	changes := i.Fault.Kind == testbed.Nodes
-	text := FaultText(&f)
+	text, at := faultText(&f), r.Now()
+	r.trackDown(i)
 	switch {
 	case over && i.Error != "":
 		text = i.Error
@@ -48,15 +50,66 @@ func (r *Run) Record(i testbed.Injection, v Victim) (f history.Fault) {
 		}
 		text = "end of " + text
 	case i.Stopping.IsZero() && !i.Replaced.IsZero():
-		r.Notify(Event{At: r.Now(), Text: fmt.Sprintf("%s: new master after %s", Target(&f), report.Short(f.Failover))})
+		r.announce(Event{At: r.Now(), Text: fmt.Sprintf("%s: new master after %s", Target(&f), report.Short(f.Failover))})
 		return f
 	case !i.Stopping.IsZero() || i.Error != "" || i.Active.IsZero() != changes:
 		return f // a change of the nodes is announced when it begins, and other faults when they take effect
 	default:
-		text += Holding(&f)
+		text, at = text+holding(&f), f.Begin
+		r.ran[r.label(i.Fault)]++
 	}
-	r.Notify(Event{At: r.Now(), Text: text, Fault: &f, Over: over})
+	r.announce(Event{At: at, Text: text, Fault: &f, Over: over})
 	return f
+}
+
+// trackDown tells Down about an injection that begins or has been undone. mu must be held.
+func (r *Run) trackDown(i testbed.Injection) {
+	if r.Down == nil || i.Fault.Kind != testbed.Kill && i.Fault.Kind != testbed.Pause {
+		return
+	}
+	for _, n := range i.Nodes {
+		r.down[n] = i.Over.IsZero() || i.Error != ""
+	}
+	var names []string
+	for n, addr := range r.nodeAddrs() {
+		if r.down[n] {
+			names = append(names, fmt.Sprintf("node %d (%s)", n+1, addr))
+		}
+	}
+	r.Down(names)
+}
+
+// FaultCount says how often a planned fault took effect.
+type FaultCount struct {
+	Fault string `json:"fault"`
+	Times int    `json:"times"`
+}
+
+// FaultCounts returns the planned faults in order, including those of the preset that did not fit the run.
+func (r *Run) FaultCounts() []FaultCount {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var planned []testbed.Fault
+	for _, text := range r.Preset.Faults {
+		planned = append(planned, mustParse(text))
+	}
+	counts := []FaultCount{}
+	for _, f := range append(planned, r.Faults...) {
+		count := FaultCount{r.label(f), r.ran[r.label(f)]}
+		if isFirstList := f.Kind == testbed.Nodes && f.Start == 0; !isFirstList && !slices.Contains(counts, count) {
+			counts = append(counts, count)
+		}
+	}
+	return counts
+}
+
+// label returns a custom fault in full, and a preset's fault without its times, which the run adapts.
+func (r *Run) label(f testbed.Fault) string {
+	if slices.Contains(r.custom, f) {
+		return f.String()
+	}
+	what, _, _ := strings.Cut(f.String(), "@")
+	return what
 }
 
 // RecordFirstNodes records the list of nodes that the clients start with.

@@ -20,8 +20,8 @@ func faultName(f testbed.Fault) string {
 	return strings.TrimSpace(string(f.Kind) + " " + f.Value)
 }
 
-// FaultText describes a fault and its target.
-func FaultText(f *history.Fault) string {
+// faultText describes a fault and its target.
+func faultText(f *history.Fault) string {
 	if f.Process == 0 && f.Client == 0 && f.Nodes == nil {
 		return f.Name
 	}
@@ -49,8 +49,8 @@ func Target(f *history.Fault) string {
 	return "nodes " + numbers
 }
 
-// Holding names the key of a fault's victim, as the end of a sentence about the fault.
-func Holding(f *history.Fault) string {
+// holding names the key of a fault's victim, as the end of a sentence about the fault.
+func holding(f *history.Fault) string {
 	if f.Key == "" {
 		return ""
 	}

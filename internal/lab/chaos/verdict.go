@@ -2,12 +2,15 @@ package chaos
 
 import (
 	"fmt"
+	"strings"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
-// Summary states the verdict, what the nodes were, and the longest outage.
+// Summary states the verdict, which faults ran, what the nodes were, and the longest outage.
 func (r *Report) Summary() string {
-	text := r.Conclusion
+	text := r.Conclusion + r.faultsText()
 	if r.Nodes != "" {
 		text += " The run used " + r.Nodes + "."
 	}
@@ -20,4 +23,23 @@ func (r *Report) Summary() string {
 		return text + fmt.Sprintf(" The longest outage (time without a majority) was %v.", outage)
 	}
 	return text + " A majority of the nodes was available throughout."
+}
+
+// faultsText lists the faults that ran, and the planned ones that did not.
+func (r *Report) faultsText() (text string) {
+	var ran, missed []string
+	for _, f := range r.Faults {
+		if f.Times == 0 {
+			missed = append(missed, f.Fault)
+		} else {
+			ran = append(ran, f.Fault+" ×"+report.Grouped(f.Times))
+		}
+	}
+	if len(ran) > 0 {
+		text += " Injected: " + strings.Join(ran, ", ") + "."
+	}
+	if len(missed) > 0 {
+		text += " Planned but not injected: " + strings.Join(missed, ", ") + "."
+	}
+	return text
 }

@@ -2,6 +2,7 @@ package chaos
 
 import (
 	"errors"
+	"strings"
 	"testing"
 	"time"
 
@@ -31,6 +32,9 @@ func TestPresets(t *testing.T) {
 		if p.Layout != testbed.Independent {
 			continue // these need real servers, and have no random faults
 		}
+		if p.Faults == nil && p.Random == nil {
+			continue // nothing is scheduled
+		}
 		for seed := range uint64(100) {
 			length := p.Duration
 			if seed%2 == 1 {
@@ -43,5 +47,32 @@ func TestPresets(t *testing.T) {
 				t.Errorf("%s for %v, seed %d: %d faults, %v", p.Name, length, seed, len(faults), err)
 			}
 		}
+	}
+}
+
+// A fault that takes a while to inject has the same times everywhere, and the verdict names the faults that
+// never ran.
+func TestReportShowsWhatHappened(t *testing.T) {
+	var announced []Event
+	preset, _ := Find("sentinel")
+	custom := []testbed.Fault{mustParse("pause:1@1s+1s"), mustParse("pause:1@5m+1s")}
+	r := NewRun(Config{Preset: preset, Faults: custom, Notify: func(e Event) { announced = append(announced, e) }})
+	r.Bed, r.Shared = &testbed.Bed{}, r.Shared-time.Minute
+	i := testbed.Injection{Fault: custom[0], Nodes: []int{0}, Until: time.Second}
+	for n, step := range []*time.Time{&i.Started, &i.Active, &i.Stopping, &i.Over} {
+		*step = r.Start.Add(time.Duration(n+1) * time.Second)
+		r.Record(i, Victim{})
+	}
+	r.History.Faults = r.Injected()
+	rep := r.NewReport(time.Hour)
+	log, band := rep.Log(), rep.Bands()[0]
+	for n, drawn := range []float64{band.From, band.To} {
+		if at := announced[n].At.Seconds(); log[n].At != at || drawn != at {
+			t.Errorf("%q: announced at %v, logged at %v and drawn at %v", announced[n].Text, at, log[n].At, drawn)
+		}
+	}
+	const want = "Injected: pause:1@1s+1s ×1. Planned but not injected: kill-replica:1, planned-failover:1, kill:1, failover:1, isolate:1, pause:1@5m0s+1s."
+	if got := rep.Summary(); !strings.Contains(got, want) {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }

@@ -50,7 +50,7 @@ var (
 func (s Spec) conf(title string) (string, error) {
 	_, rest, found := strings.Cut(docs.Deploy, "```conf\n"+title+"\n")
 	if !found {
-		return "", fmt.Errorf("docs/deploy.md has no file that begins with %q", title)
+		return "", fmt.Errorf("the embedded manual has no file that begins with %q", title)
 	}
 	text, _, _ := strings.Cut(rest, "```")
 	text = addressLine.ReplaceAllString(text, "")

@@ -20,10 +20,13 @@ func lead(r *chaos.Report, nodes int) []string {
 	}
 	text := fmt.Sprintf("%d clients in %d processes took locks on %s for %v, with a TTL of %v and a MaxTTL of %v.",
 		clients, processes, report.Count(nodes, "node"), (r.Stopped - began).Round(100*time.Millisecond), r.TTL, r.MaxTTL)
+	if all := summary(r.History.Attempts); all.P50 > 0 {
+		text += fmt.Sprintf(" Locking a free key took %s at p50 and %s at p99.", report.Short(all.P50), report.Short(all.P99))
+	}
 	if r.History.Plain {
 		text += " Plain mode has no protection against data loss on the nodes or against paused holders."
 	}
-	return slices.DeleteFunc([]string{r.About, text, r.DefaultsText()}, func(s string) bool { return s == "" })
+	return slices.DeleteFunc([]string{text, r.DefaultsText()}, func(s string) bool { return s == "" })
 }
 
 // tables returns the guarantees, their violations, and the impact of failovers.
@@ -37,10 +40,12 @@ func tables(r *chaos.Report) []report.Block {
 			problems.Rows = append(problems.Rows, []string{fmt.Sprintf("%.2f s", p.At.Seconds()), p.Text})
 		}
 	}
-	blocks := []report.Block{{Heading: "Checks", Table: promises,
-		Text: "Each check is based on what the clients recorded. A question mark means that it had too few samples to be conclusive."}}
+	blocks := []report.Block{{Heading: "Checks", Table: promises}}
+	if slices.ContainsFunc(r.Verdict.Results, func(one history.Result) bool { return one.Outcome == history.Unknown }) {
+		blocks[0].Text = "A question mark means that a check had too few samples to be conclusive."
+	}
 	if len(problems.Rows) > 0 {
-		blocks = append(blocks, report.Block{Heading: "Violations", Table: problems,
+		blocks = slices.Insert(blocks, 0, report.Block{Heading: "Violations", Table: problems,
 			Text: "The first five for each check. See report.json for more."})
 	}
 	if len(r.Costs) > 0 {
@@ -58,24 +63,33 @@ func charts(r *chaos.Report) []report.Block {
 	latency := report.Axis{Name: "latency", Scale: report.Log, Format: func(v float64) string { return report.Short(time.Duration(v * 1e9)) }}
 	bands, per := r.Bands(), r.Interval.Seconds()
 	middle := func(p chaos.Point) float64 { return (p.At + r.Interval/2).Seconds() }
-	chart := func(about string, y report.Axis, names []string, values func(chaos.Point) []float64) *report.Chart {
-		return &report.Chart{About: about, X: x, Y: y, Lines: report.Lines(r.Series, middle, names, values), Bands: bands}
+	chart := func(about string, y report.Axis, names []string, colors []report.Color, values func(chaos.Point) []float64) *report.Chart {
+		series := slices.DeleteFunc(slices.Clone(r.Series), func(p chaos.Point) bool { return p.At < r.FirstLock })
+		lines := report.Lines(series, middle, names, values)
+		for i := range lines {
+			lines[i].Color = colors[i]
+		}
+		return &report.Chart{About: about, X: x, Y: y, Lines: lines, Bands: bands}
 	}
-	return []report.Block{
+	blocks := []report.Block{
 		{Heading: "Latency", Text: "Time to lock an uncontended key. A gap means that no call succeeded.",
-			Chart: chart("latency over time", latency, []string{"p50", "p99"}, func(p chaos.Point) []float64 {
+			Chart: chart("latency over time", latency, []string{"p50", "p99"}, []report.Color{report.Green, report.Purple}, func(p chaos.Point) []float64 {
 				return []float64{p.P50.Seconds(), p.P99.Seconds()}
 			})},
 		{Heading: "Leases", Text: "Leases acquired per second, and failed attempts to lock an uncontended key.",
 			Chart: chart("leases over time", report.Axis{Name: "per second", Format: report.Grouped[float64]},
-				[]string{"leases per second", "failed calls per second"}, func(p chaos.Point) []float64 {
+				[]string{"leases per second", "failed calls per second"}, []report.Color{chaos.Held.Color, report.Red}, func(p chaos.Point) []float64 {
 					return []float64{float64(p.Leases) / per, float64(p.Failed) / per}
 				})},
-		{Heading: "Nodes", Text: "The state of each node. A node that may have lost data refuses locks during its restart wait.",
-			Chart: &report.Timeline{About: "what happened to each node", X: x, Rows: r.NodeRows()}},
-		{Heading: "Which process held which key", Text: "Each bar lasts as long as the client considered its lease valid.",
-			Chart: &report.Timeline{About: "which process held which key", X: x, Bands: bands, Rows: holders(r)}},
 	}
+	if rows := r.NodeRows(); len(rows) > 0 {
+		blocks = append(blocks, report.Block{Heading: "Nodes", Chart: &report.Timeline{About: "what happened to each node", X: x, Bands: bands, Rows: rows}})
+	}
+	if r.Verdict.Outcome == history.Fail {
+		blocks = append(blocks, report.Block{Heading: "Holders", Text: "Each bar lasts as long as the client considered its lease valid.",
+			Chart: &report.Timeline{About: "when each key was held", X: x, Bands: bands, Rows: holders(r)}})
+	}
+	return blocks
 }
 
 func holders(r *chaos.Report) (rows []report.Row) {
@@ -85,7 +99,10 @@ func holders(r *chaos.Report) (rows []report.Row) {
 		if a.Own || held.From == held.Until {
 			continue
 		}
-		process := report.Kind{Color: report.Blue + report.Color(a.Process-1)%6, Name: chaos.ProcessName(a.Process)}
+		kind := chaos.Held
+		if a.Lost {
+			kind = report.Kind{Color: report.Orange, Name: "held, then lost"}
+		}
 		for _, key := range a.Keys {
 			if a.Limit > 0 {
 				key += fmt.Sprint("/", a.Slot)
@@ -93,8 +110,8 @@ func holders(r *chaos.Report) (rows []report.Row) {
 			if a.Shared { // readers overlap, so each process gets its own row
 				key += fmt.Sprint(" read by ", a.Process)
 			}
-			spans[key] = append(spans[key], report.Span{From: held.From.Seconds(), To: held.Until.Seconds(), Kind: process,
-				Title: fmt.Sprintf("client %d, fencing token %d", a.Client, a.Fence)})
+			spans[key] = append(spans[key], report.Span{From: held.From.Seconds(), To: held.Until.Seconds(), Kind: kind,
+				Title: fmt.Sprintf("process %d, client %d, fencing token %d", a.Process, a.Client, a.Fence)})
 		}
 	}
 	for _, key := range slices.Sorted(maps.Keys(spans)) {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/report"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
@@ -57,6 +58,9 @@ func (r *run) report(stopped time.Duration) (*chaos.Report, error) {
 	rep := r.NewReport(stopped)
 	rep.Verdict = judge(r.History)
 	rep.Conclusion = checksSummary(rep.Verdict)
+	if i := slices.IndexFunc(r.History.Attempts, func(a history.Attempt) bool { return a.Error == "" }); i >= 0 {
+		rep.FirstLock = r.History.Attempts[i].Called
+	}
 	rep.Interval, rep.Series = series(r.History.Attempts, stopped)
 	if r.Bed.Layout() != testbed.Independent {
 		rep.Costs = r.History.Costs(stopped)
@@ -66,7 +70,7 @@ func (r *run) report(stopped time.Duration) (*chaos.Report, error) {
 	}
 	drawn := charts(rep)
 	page := rep.Page("attempts.ndjson (every lock attempt)")
-	page.Lead, page.Blocks = lead(rep, len(r.Bed.Nodes())), append(tables(rep), drawn...)
+	page.Lead, page.Blocks = lead(rep, len(r.Bed.Nodes())), slices.Concat(tables(rep), drawn, []report.Block{{Heading: "Events", Log: rep.Log()}})
 	return rep, r.Write(rep, page, drawn)
 }
 

@@ -32,6 +32,8 @@ import (
 // descheduled for longer than this reports a stall.
 const busyRoundTrip = 250 * time.Millisecond
 
+const faultAdvice = "name a preset, such as lost-replies, pass --fault, or allow a longer --duration"
+
 // run holds the state of one call to Run.
 type run struct {
 	*chaos.Run
@@ -117,6 +119,9 @@ func Run(ctx context.Context, cfg chaos.Config) (_ *chaos.Report, err error) {
 		return nil, err
 	}
 	r.Say("running clients in %d processes for %v; %s planned", len(r.tasks), r.Duration, report.Count(len(plan), "fault"))
+	if len(plan) == 0 {
+		r.Hint("a run without faults cannot pass: %s", faultAdvice)
+	}
 	r.Say("TTL %v, MaxTTL %v, restart wait %s", r.TTL, r.MaxTTL, chaos.RestartWaitText(r.MaxTTL))
 	r.mu.Lock()
 	r.recent, r.sampled = nil, r.Now() // the first sample begins here
@@ -146,10 +151,12 @@ func Run(ctx context.Context, cfg chaos.Config) (_ *chaos.Report, err error) {
 	if r.keysLeft {
 		time.Sleep(r.TTL)
 	}
-	if why := r.Unrecovered(); why != "" && r.OnOwnNodes() {
-		r.Say("at the end of the run, %s", why)
+	if r.OnOwnNodes() {
+		r.checkRestored(context.WithoutCancel(ctx), observer)
 	}
-	if r.OnOwnNodes() && len(plan) > 0 && len(r.Injected()) == 0 {
+	if len(plan) == 0 {
+		r.Trouble("no fault was injected: " + faultAdvice)
+	} else if !slices.ContainsFunc(r.FaultCounts(), func(f chaos.FaultCount) bool { return f.Times > 0 }) {
 		r.Trouble("no fault was injected")
 	}
 	r.search(ctx)
@@ -203,6 +210,9 @@ func (r *run) complete() error {
 
 // refuse returns an error if the run is not possible.
 func (r *run) refuse() error {
+	if r.Preset.StaleHolders {
+		return fmt.Errorf("preset %s tests your own storage, so it needs a command after --", r.Preset.Name)
+	}
 	if most := len(r.Preset.Processes) / 2; len(r.Others) > most {
 		return fmt.Errorf("too many revisions: the preset's %d processes can run at most %d besides the current one", len(r.Preset.Processes), most)
 	}
@@ -231,6 +241,9 @@ func (r *run) firstLock(ctx context.Context, locker *redlock.Locker) error {
 		if err := testbed.Patiently(ctx, locker.Init); err != nil {
 			return err
 		}
+	}
+	if r.OnOwnNodes() && r.stored == nil && !r.Plain {
+		r.Hint("any node that is not set up yet will keep this run's settings, with a MaxTTL of %v", r.MaxTTL)
 	}
 	slow := time.AfterFunc(time.Second, func() {
 		r.Say("waiting up to %v for the nodes to grant locks", r.RestartWait())

@@ -22,6 +22,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -76,23 +77,15 @@ func TestRun(t *testing.T) {
 			samples++
 		}
 	}
-	var r *chaos.Report
-	for try, again := 1, true; again; try++ {
-		var err error
-		if r, err = Run(t.Context(), cfg); err != nil {
-			t.Fatal(err)
-		}
-		again = false
-		for _, p := range r.Verdict.Results {
-			late := slices.Contains([]string{"notice", "holders", "availability", "recovery"}, p.Name)
-			switch {
-			case p.Outcome != history.Fail:
-			case late && try < 3: // on a busy machine
-				t.Logf("%s failed: trying again", p.Name)
-				again = true
-			default:
-				t.Errorf("try %d: %+v", try, p)
-			}
+	r, err := Run(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, p := range r.Verdict.Results {
+		// These checks have limits in real time, so they need a machine that is not overloaded.
+		timed := slices.Contains([]string{"notice", "holders", "availability", "recovery"}, p.Name)
+		if p.Outcome == history.Fail && (!timed || testutil.SlowTests()) {
+			t.Errorf("%+v", p)
 		}
 	}
 	if len(r.History.Faults) != 6 || samples < 5 {
@@ -306,5 +299,17 @@ func TestDefaults(t *testing.T) {
 				t.Errorf("%s: %s begins in the restart wait of %s", name, long.Faults[i+1], f)
 			}
 		}
+	}
+}
+
+func TestRunWithoutFaultsDoesNotPass(t *testing.T) {
+	cfg := small(t)
+	cfg.Duration = 300 * ms
+	r, err := Run(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if r.Verdict.Outcome == history.Pass || !strings.Contains(fmt.Sprint(r.Verdict.Why), "no fault was injected") {
+		t.Errorf("got %+v", r.Verdict)
 	}
 }

@@ -29,8 +29,8 @@ import (
 )
 
 const (
-	// firstFault is how long after the command's first lock a preset begins.
-	firstFault = 500 * time.Millisecond
+	// DefaultFirstFault is how long after the command's first lock a preset begins.
+	DefaultFirstFault = 500 * time.Millisecond
 	// longOutage is the length of the first fault of a preset that tests waits. A call returns
 	// ErrNoQuorum only when it gives up, and the manual suggests a MaxWait of 10 s or 20 s.
 	longOutage = 22 * time.Second
@@ -94,8 +94,8 @@ func Run(ctx context.Context, cfg chaos.Config) (_ *Report, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if c.Preset.OneAtATime {
-		chaos.Pace(plan)
+	if c.Preset.OneAtATime && len(plan) > 0 {
+		chaos.Pace(plan[1:]) // a short command must not miss the first fault
 	}
 	c.addrs, c.History = c.Bed.Addrs(), &history.History{Nodes: len(c.Bed.Nodes())}
 	locker, err := c.Bed.Route().Dial(nil, redlock.Config{TTL: c.TTL, MaxTTL: c.MaxTTL, Deployment: c.Deployment, Logger: slog.New(slog.DiscardHandler)})
@@ -106,9 +106,14 @@ func Run(ctx context.Context, cfg chaos.Config) (_ *Report, err error) {
 	if err := testbed.Patiently(ctx, locker.Init); err != nil {
 		return nil, err
 	}
+	if err := testbed.Patiently(ctx, c.initDatabases); err != nil {
+		return nil, err
+	}
+	c.tap.AllowStaleHolders(c.Preset.StaleHolders)
 	watching, stopWatching := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
 	watcher.Go(func() { c.Watch(watching, locker) })
+	watcher.Go(func() { c.narrate(watching) })
 	err = c.play(ctx, plan)
 	stopWatching()
 	watcher.Wait()
@@ -123,9 +128,8 @@ func (c *run) configure(length time.Duration) error {
 	if _, err := exec.LookPath(c.Args[0]); err != nil {
 		return err
 	}
-	changesNodes := slices.ContainsFunc(c.Preset.Faults, func(f string) bool { return strings.HasPrefix(f, "nodes:") })
-	if c.Preset.Shows != "" || changesNodes {
-		return fmt.Errorf("preset %s does not apply to a command, because it needs the built-in clients; try kill-minority or paused-holder", c.Preset.Name)
+	if c.Preset.NeedsBuiltInClients() {
+		return fmt.Errorf("preset %s does not apply to a command, because it needs the built-in clients; try redlock chaos audit", c.Preset.Name)
 	}
 	if i := slices.IndexFunc(c.Faults, needsBuiltInClients); i >= 0 {
 		return fmt.Errorf("fault %s does not apply to a command; use pause:holder, cut:holder, kill:holder or a fault that targets nodes", c.Faults[i])
@@ -156,14 +160,15 @@ func (c *run) configure(length time.Duration) error {
 	var planned []testbed.Fault
 	for _, f := range all {
 		f.Adaptive = f.HitsClient()
-		if f.Start += firstFault - earliest; f.Start < length {
+		if f.Start += cmp.Or(c.FirstFault, DefaultFirstFault) - earliest; f.Start < length {
 			planned = append(planned, f)
 		}
 	}
 	c.Faults = append(planned, c.Faults...)
 	c.result.holderFaults = slices.ContainsFunc(c.Faults, testbed.Fault.HitsClient)
-	if len(c.Keys) > 0 && !c.result.holderFaults {
-		return errors.New("--key applies only to faults that target a holder; try paused-holder or isolated-holder")
+	c.result.staleHolders = c.Preset.StaleHolders
+	if len(c.Keys) > 0 && !c.result.holderFaults && !c.result.staleHolders {
+		return errors.New("--key applies only to faults that target a holder; try stale-holder or isolated-holder")
 	}
 	c.tap = tap.New(tap.Config{MaxTTL: c.MaxTTL, Keys: c.Keys, ProcessOf: func(conn tap.Connection) int {
 		return connectedBy(conn, descendants(os.Getpid()))
@@ -211,9 +216,10 @@ func (c *run) play(ctx context.Context, plan []testbed.Injection) error {
 	defer stop()
 	context.AfterFunc(alive, stop)
 	if c.awaitFirstLock(running) {
-		c.Say("the command took its first lock; starting faults")
+		c.Say("the command took its first lock")
 		c.injectFaults(running, plan)
 		if running.Err() == nil {
+			c.tap.AllowStaleHolders(false)
 			c.Say("--duration has elapsed; giving the command %v to exit", finishTime)
 			timing.Sleep(running, finishTime)
 		}
@@ -297,12 +303,12 @@ func (c *run) awaitFirstLock(ctx context.Context) bool {
 	}
 	defer time.AfterFunc(hintDelay, func() {
 		if c.connected() {
-			c.Say("the command has connected, but has not taken a lock yet. %s", c.connectionAdvice(true))
+			c.Hint("the command has connected, but has not taken a lock yet. %s", c.connectionAdvice(true))
 		} else {
-			c.Say("the command has not connected to the nodes yet. %s", c.connectionAdvice(false))
+			c.Hint("the command has not connected to the nodes yet. %s", c.connectionAdvice(false))
 		}
 	}).Stop()
-	for timing.Sleep(ctx, 20*time.Millisecond) {
+	for ; ctx.Err() == nil; c.await(ctx, 20*time.Millisecond) {
 		if !c.tap.Activity().FirstLock.IsZero() {
 			return true
 		}

@@ -183,7 +183,7 @@ func TestOutlastsLease(t *testing.T) {
 func TestShortWorkIsUntested(t *testing.T) {
 	orders := KeyKind{Pattern: "orders/*", Selected: true, required: true}
 	e := evidence{Tested: &Tested{FirstLock: 1, holderFaults: true, Keys: []KeyKind{orders}, Hits: []Hit{{Kind: "orders/*", Effect: ShortWork}}}}
-	if got, why := e.conclude(); got != history.Unknown || !strings.Contains(why, "separate processes") {
+	if got, why := e.conclude(); got != history.Unknown || !strings.Contains(why, "stale-holder") {
 		t.Errorf("alone: got %s: %s", got, why)
 	}
 	e.Faults, e.Keys = 1, append(e.Keys, KeyKind{Pattern: "leader", Selected: true, Takeovers: 1})
@@ -204,6 +204,10 @@ func TestConclusions(t *testing.T) {
 		want     history.Outcome
 	}{
 		"exit status 1 on SIGTERM before any lock": {Tested{Terminated: true, ExitCode: 1}, evidence{}, history.Unknown},
+		"settings that the nodes refuse":           {Tested{ExitCode: 1}, evidence{connected: true}, history.Unknown},
+		"no fault planned":                         {Tested{FirstLock: 1}, evidence{unplanned: true}, history.Unknown},
+		"node faults, but no stale holder":         {Tested{FirstLock: 1, Faults: 1, staleHolders: true, Keys: []KeyKind{{Selected: true}}}, evidence{fenced: true}, history.Unknown},
+		"stale holders of one kind":                {Tested{FirstLock: 1, Faults: 1, Overlaps: 1, staleHolders: true, Keys: []KeyKind{tested, {Selected: true, required: true}}}, evidence{fenced: true}, history.Pass},
 		"a failure of chaos":                       {Tested{FirstLock: 1, ExitCode: 1}, evidence{troubles: []string{"no restart"}}, history.Unknown},
 		"a wrapper reports a kill":                 {Tested{FirstLock: 1, ExitCode: 2, Hits: kill}, evidence{exited: 1100 * ms}, history.Unknown},
 		"a shell reports a kill later":             {Tested{FirstLock: 1, ExitCode: 137, Hits: kill}, evidence{exited: time.Minute}, history.Unknown},
@@ -225,8 +229,8 @@ func TestConclusions(t *testing.T) {
 func TestCommandPage(t *testing.T) {
 	const key = "<b>\x1b[2J"
 	own := []chaos.Line{{Text: "2026/01/02 03:04:05 redlock: do \"k\": lease lost\n"}, {Text: "lost 3 updates\n"}}
-	r := &Report{Report: chaos.Report{Started: moment(0), Stopped: time.Second, History: &history.History{}}, Tested: &Tested{
-		holderFaults: true, lastLines: own, Keys: []KeyKind{{Pattern: key, Selected: true}}, Hits: []Hit{{Key: key, Kind: key}},
+	r := &Report{Report: chaos.Report{Started: moment(0), FirstLock: 1, Stopped: time.Second, History: &history.History{}}, Tested: &Tested{
+		ExitCode: 1, holderFaults: true, lastLines: own, Keys: []KeyKind{{Pattern: key, Selected: true}}, Hits: []Hit{{Key: key, Kind: key}},
 		Output: append([]chaos.Line{
 			{Text: "2026/01/02 03:04:05 WARN redlock: lease lost key=k\n"}, {Text: `level=INFO msg="redlock: node is back"`}, {Text: `{"msg":"redlock: node is down"}`},
 		}, own...),
@@ -245,6 +249,10 @@ func TestCommandPage(t *testing.T) {
 	}
 	if strings.Contains(page.String(), "<b>") || strings.Contains(page.String()+r.KeysText(), "\x1b") {
 		t.Error("a key was not escaped")
+	}
+	r.Tested.ExitCode, r.Tested.holderFaults = 0, false
+	if blocks := r.page(nil).Blocks; len(blocks) != 1 {
+		t.Errorf("a pass without holder faults: got %+v, want only the log", blocks)
 	}
 }
 

@@ -1,6 +1,7 @@
 package command
 
 import (
+	"context"
 	"fmt"
 	"net/url"
 	"os"
@@ -13,7 +14,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// This file tells the command how to reach the nodes.
+// This file tells the command how to reach the nodes, and what they require.
 
 // connectionVariable matches the variables that describe other nodes, such as the user's real ones.
 var connectionVariable = regexp.MustCompile(`^(REDLOCK_(ADDRS|USER|PASSWORD\w*|TLS\w*|SENTINEL_\w+|MAX_TTL|DEPLOYMENT|REPLICAS)|CHAOS_REDIS_\w+)=`)
@@ -57,7 +58,11 @@ func (c *run) clientVariables() []string {
 // connectionAdvice says what to change if the command takes no lock.
 func (c *run) connectionAdvice(connected bool) string {
 	if connected {
-		advice := "It must lock with this library, with SET NX or with a script that stores an owner."
+		advice := c.requirements()
+		if c.tap.Activity().Library {
+			return advice
+		}
+		advice += " Another library's locks must use SET NX, or a script that stores an owner."
 		if nodes := len(c.addrs); nodes > 1 {
 			advice += fmt.Sprintf(" The %d nodes are independent servers; for a service that has one Redis, pass --nodes 1.", nodes)
 		}
@@ -68,6 +73,50 @@ func (c *run) connectionAdvice(connected bool) string {
 		name, _, _ := strings.Cut(variable, "=")
 		flags += " -e " + name
 	}
-	return "It must connect to $REDLOCK_ADDRS, as redlock.DialEnv and redlock run do. " +
+	return "It must connect to $REDLOCK_ADDRS, as redlock.DialEnv and redlock run do, and go test needs -count=1. " +
 		"The nodes listen on 127.0.0.1, so start a container with: docker run --rm " + flags + " IMAGE."
+}
+
+// requirements states the settings that a client must have to lock on the nodes.
+func (c *run) requirements() string {
+	replicas := "no Config.Replicas (for 2 replicas, pass --nodes sentinel)"
+	if n := c.Nodes.Replicas(); n > 0 {
+		replicas = fmt.Sprintf("a Config.Replicas of %d", n)
+	}
+	deployment := "no Config.Deployment (or pass --deployment)"
+	if c.Deployment != "" {
+		deployment = "the deployment " + chaos.Quote(c.Deployment)
+	}
+	database := "database 0"
+	if n := c.databases(); n > 1 {
+		database = fmt.Sprintf("a database from 0 to %d", n-1)
+	}
+	login := "no password"
+	if c.Nodes.Layout != testbed.Independent && !slices.Contains(c.Nodes.Variants, testbed.NoLogins) {
+		login = "the user in $CHAOS_REDIS_USERNAME"
+	}
+	return fmt.Sprintf("These nodes require %s, %s, %s, %s, no TLS, and every address in $REDLOCK_ADDRS.", replicas, deployment, database, login)
+}
+
+// databases returns how many databases a command can lock in. A cluster has only one, and the manual's
+// user for Sentinel needs no other.
+func (c *run) databases() int {
+	if c.Nodes.Layout != testbed.Independent || c.Nodes.Kind == testbed.Embedded {
+		return 1
+	}
+	return 16 // Redis's default
+}
+
+// initDatabases sets up the other databases like the first. Each stores its own settings, so a client would
+// otherwise face a restart wait, and its TTLs would not be capped.
+func (c *run) initDatabases(ctx context.Context) error {
+	if c.databases() == 1 {
+		return nil
+	}
+	for _, n := range c.Bed.Nodes() {
+		if err := n.CopyKeys(ctx, c.databases()); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -36,7 +36,7 @@ func (c *run) Find(ctx context.Context, fault testbed.Fault) (testbed.Victim, st
 	patience := kindPatience
 	if fault.Adaptive {
 		timing.Sleep(ctx, time.Until(c.lastStrikeEnd().Add(recoveryTime)))
-		defer time.AfterFunc(searchTime, func() { c.Say("%s:holder is still waiting for a holder", fault.Kind) }).Stop()
+		defer time.AfterFunc(searchTime, func() { c.Hint("%s:holder is still waiting for a holder", fault.Kind) }).Stop()
 	} else {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, searchTime)

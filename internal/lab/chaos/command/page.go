@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
@@ -16,32 +15,38 @@ import (
 
 // This file presents the results of a run with a command.
 
+// page returns the report's page. It begins with what most likely explains the verdict.
 func (r *Report) page(charts []report.Block) *report.Page {
 	p := r.Page("output.log")
-	p.Lead = []string{strings.TrimSpace(fmt.Sprintf("%s This library's TTLs were capped at %v.", r.About, r.MaxTTL))}
-	p.Blocks = r.commandBlocks(charts)
+	p.Footer = append(p.Footer, fmt.Sprintf("This library's TTLs were capped at %v, so its outages include a restart wait of %s. The proxies add latency.",
+		r.MaxTTL, chaos.RestartWaitText(r.MaxTTL)))
+	if last := r.Tested.LastLines(); len(last) > 0 {
+		p.Blocks = append(p.Blocks, report.Block{Heading: "The command's last lines", Log: last})
+	}
+	if table := r.Tested.keyTable(); table != nil {
+		p.Blocks = append(p.Blocks, report.Block{Heading: "Kinds of keys", Table: table,
+			Text: "A takeover is a fault during which a rival acquired the holder's key. Only those count as a test."})
+	}
+	if r.FirstLock > 0 {
+		p.Blocks = append(p.Blocks, charts...)
+	}
+	p.Blocks = append(p.Blocks, r.commandLog())
 	return p
 }
 
-// commandBlocks returns the sections of the page. They begin with what most likely explains the verdict.
-func (r *Report) commandBlocks(charts []report.Block) (blocks []report.Block) {
-	last := report.Block{Heading: "The command's last lines", Log: logLines(r.Tested.lastLines)}
-	if len(last.Log) == 0 {
-		last.Text = "The command printed nothing of its own."
+// LastLines returns the end of the command's own output, or nothing if it exited with status 0.
+func (t *Tested) LastLines() []report.LogLine {
+	if t.ExitCode == 0 {
+		return nil
 	}
-	blocks = append(blocks, last)
-	if len(r.Tested.Keys) > 0 {
-		keys := report.Block{Heading: "Kinds of keys", Table: r.Tested.keyTable(), Text: "This run had no faults that target holders."}
-		if r.Tested.holderFaults {
-			keys.Text = "A takeover is a fault during which another client acquired the holder's key, after which a surviving holder ran again. " +
-				"After a cut, the work must also outlast the lease. Only those count as a test."
-		}
-		blocks = append(blocks, keys)
-	}
-	return append(append(blocks, charts...), r.commandLog())
+	return logLines(t.lastLines)
 }
 
+// keyTable returns nil if the run had no faults that target holders.
 func (t *Tested) keyTable() *report.Table {
+	if !t.holderFaults && !t.staleHolders || len(t.Keys) == 0 {
+		return nil
+	}
 	table := &report.Table{Head: []string{"kind of key", "locks", "usual hold", "faults", "takeovers", "result"}, Tail: true}
 	for _, k := range t.Keys {
 		typical, result := "–", "not tested"
@@ -60,18 +65,12 @@ func (t *Tested) keyTable() *report.Table {
 		}
 		table.Rows = append(table.Rows, []string{keyLabel(k.Pattern, 48), report.Grouped(k.Locks), typical, strconv.Itoa(k.Faults), strconv.Itoa(k.Takeovers), result})
 	}
-	if !t.holderFaults {
-		table.Head, table.Tail = table.Head[:3], false
-		for i, row := range table.Rows {
-			table.Rows[i] = row[:3]
-		}
-	}
 	return table
 }
 
 // KeysText returns the table of the kinds of keys for a terminal, or "" if the run had no holder faults.
 func (r *Report) KeysText() string {
-	if r.Tested == nil || !r.Tested.holderFaults || len(r.Tested.Keys) == 0 {
+	if r.Tested == nil || r.Tested.keyTable() == nil {
 		return ""
 	}
 	table := r.Tested.keyTable()
@@ -89,22 +88,9 @@ func keyLabel(key string, limit int) string {
 }
 
 func (r *Report) commandTimeline(holds []tap.Hold) report.Block {
-	locking, output := report.Row{Name: "locking"}, report.Row{Name: "output"}
-	add := func(row *report.Row, from, until time.Duration, color report.Color, name, title string) {
-		row.Spans = append(row.Spans, report.Span{From: from.Seconds(), To: until.Seconds(), Kind: report.Kind{Color: color, Name: name}, Title: title})
-	}
-	for _, s := range r.Tested.Locking {
-		add(&locking, s.From, s.Until, report.Dark, "locking", "the command requested or held locks")
-	}
-	for _, line := range r.Tested.Output {
-		if !isLibraryLog(line.Text) {
-			add(&output, line.At, line.At, report.Dark, "output", chaos.Shorten(printable(line.Text), 200))
-		}
-	}
-	rows := slices.Concat(r.NodeRows(), []report.Row{locking}, r.keyRows(holds), []report.Row{output})
-	rows = slices.DeleteFunc(rows, func(row report.Row) bool { return row.Spans == nil })
-	return report.Block{Heading: "Timeline", Text: "The state of each node, and which client held which key according to the nodes. Hover over a bar for details.",
-		Chart: &report.Timeline{About: "faults, nodes, holders and output over time", X: r.TimeAxis(), Bands: r.Bands(), Rows: rows}}
+	rows := slices.DeleteFunc(append(r.NodeRows(), r.keyRows(holds)...), func(row report.Row) bool { return row.Spans == nil })
+	return report.Block{Heading: "Timeline",
+		Chart: &report.Timeline{About: "faults, nodes and holders over time", X: r.TimeAxis(), Bands: r.Bands(), Rows: rows}}
 }
 
 // keyRows returns a row for each key that a fault hit, and for one key of each other kind.
@@ -127,47 +113,30 @@ func (r *Report) keyRows(holds []tap.Hold) (rows []report.Row) {
 		}
 		if i, exists := rowOf[h.Key]; exists {
 			rows[i].Spans = append(rows[i].Spans, report.Span{
-				From: h.From.Sub(r.Started).Seconds(), To: min(h.Until.Sub(r.Started), r.Stopped).Seconds(), Kind: clientKind(h.Number),
+				From: h.From.Sub(r.Started).Seconds(), To: min(h.Until.Sub(r.Started), r.Stopped).Seconds(),
+				Kind: holdKind(h), Title: chaos.ClientName(h.Number),
 			})
 		}
 	}
 	return rows
 }
 
-// clientKind returns how a client's holds are drawn. Clients share colors if there are many.
-func clientKind(number int) report.Kind {
-	const colors = 6
-	kind := report.Kind{Color: report.Blue + report.Color((number-1)%colors), Name: chaos.ClientName(number)}
-	if number > 2*colors {
-		kind.Name = "later clients"
+func holdKind(h tap.Hold) report.Kind {
+	if h.TakenOver.IsZero() {
+		return chaos.Held
 	}
-	return kind
+	return report.Kind{Color: report.Orange, Name: "held, then taken over"}
 }
 
-// commandLog interleaves the command's output with the faults and outages.
+// commandLog interleaves the command's output with the run's events.
 func (r *Report) commandLog() report.Block {
-	var log []report.LogLine
-	event := func(at time.Duration, text string) {
-		if at <= r.Stopped {
-			log = append(log, report.LogLine{At: at.Seconds(), Text: text, Event: true})
+	output := logLines(r.Tested.Output)
+	if r.Tested.Succeeded {
+		for i := range output {
+			output[i].Fold = "of output"
 		}
 	}
-	for _, f := range r.History.Faults {
-		event(f.Begin, chaos.FaultText(&f)+chaos.Holding(&f))
-		if f.Name != "kill" || f.Process == 0 {
-			event(f.Ending, "end of "+chaos.FaultText(&f))
-		}
-	}
-	for _, h := range r.Tested.Hits {
-		if h.takenOver > 0 {
-			event(h.takenOver, "another client acquired "+chaos.Quote(h.Key))
-		}
-	}
-	for _, o := range r.Outages {
-		event(o.From, "outage: no majority of the nodes is granting locks")
-		event(o.Until, "end of outage")
-	}
-	log = append(log, logLines(r.Tested.Output)...)
+	log := append(r.Log(), output...)
 	slices.SortStableFunc(log, func(a, b report.LogLine) int { return cmp.Compare(a.At, b.At) })
 	block := report.Block{Heading: "Output and faults", Log: log}
 	if shown := len(r.Tested.Output); shown < r.Tested.Lines {

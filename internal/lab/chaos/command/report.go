@@ -1,6 +1,7 @@
 package command
 
 import (
+	"fmt"
 	"slices"
 	"syscall"
 	"time"
@@ -32,11 +33,32 @@ type Tested struct {
 	Locking    []history.Span `json:"-"`
 	Output     []chaos.Line   `json:"-"` // the last lines
 	Lines      int            `json:"lines"`
+	Overlaps   int            `json:"stale_holders,omitempty"` // holds that overlapped a rival's
+	Forgotten  []Forgotten    `json:"forgotten,omitempty"`
+	// Succeeded is set if the command locked and reported success, and the run went as planned.
+	Succeeded bool `json:"succeeded"`
+	// Inapplicable is set if it succeeded, but is too short or lacks the tokens for these faults to test it.
+	Inapplicable bool `json:"inapplicable,omitempty"`
 
 	pid          int
 	status       syscall.WaitStatus
 	lastLines    []chaos.Line // those that the library did not log
 	holderFaults bool         // the run includes some
+	staleHolders bool         // the run allows them
+}
+
+// Forgotten is a key that was held far longer than usual, until the end, while others waited.
+type Forgotten struct {
+	Key    string        `json:"key"`
+	Kind   string        `json:"kind"`
+	Client int           `json:"client"`
+	Held   time.Duration `json:"held"`
+	Usual  time.Duration `json:"usual"`
+}
+
+func (f Forgotten) String() string {
+	return fmt.Sprintf("Look for a forgotten Unlock: %s kept %s for %s while others waited, but it is usually held for %s.",
+		chaos.ClientName(f.Client), chaos.Quote(f.Key), report.Short(f.Held), report.Short(f.Usual))
 }
 
 // KeyKind is what happened to the keys that differ only in their IDs.
@@ -45,8 +67,9 @@ type KeyKind struct {
 	Selected  bool          `json:"selected"` // false if --key excludes it
 	Locks     int           `json:"locks"`
 	Typical   time.Duration `json:"typical_hold"` // 0 if no lock was released
-	Faults    int           `json:"faults"`       // number of faults that hit a holder
-	Takeovers int           `json:"takeovers"`    // those of them that count
+	Longest   time.Duration `json:"longest_hold"`
+	Faults    int           `json:"faults"`    // number of faults that hit a holder
+	Takeovers int           `json:"takeovers"` // those of them that count
 	// NeverReleased is set for another library's keys that only ever expired. Holder faults skip them.
 	NeverReleased bool `json:"never_released,omitempty"`
 
@@ -64,8 +87,7 @@ type Hit struct {
 	Effect  Effect            `json:"effect"`
 
 	ttl        time.Duration
-	takenOver  time.Duration // when another client acquired the key, or 0
-	untilRival time.Duration // how long after the start of the hold that was
+	untilRival time.Duration // how long after the start of the hold another client acquired the key
 }
 
 func (c *run) report(interrupted bool) (*Report, error) {
@@ -81,7 +103,7 @@ func (c *run) report(interrupted bool) (*Report, error) {
 		activity.Nodes = []int{0, 1, 2}
 	}
 	kinds := c.tap.Kinds()
-	t.Hits = c.hits(kinds)
+	t.Hits, t.Overlaps, t.Forgotten = c.hits(kinds), activity.Overlaps, c.forgotten()
 	t.Keys = c.keyKinds(kinds, t.Hits)
 	t.Faults = faultsWhileLocking(h.Faults, t.Locking, activity.Nodes)
 	for _, k := range t.Keys {
@@ -89,18 +111,37 @@ func (c *run) report(interrupted bool) (*Report, error) {
 	}
 	connected := c.connected()
 	e := evidence{
-		Tested: t, fenced: activity.Library, injected: len(h.Faults), troubles: h.Troubles, interrupted: interrupted,
+		Tested: t, fenced: activity.Fenced, injected: len(h.Faults) + t.Overlaps, troubles: h.Troubles, interrupted: interrupted,
 		unhandled: c.unhandled, hasChildren: c.hasChildren, connected: connected, advice: c.connectionAdvice(connected),
 		unreachable: c.unreachable && len(c.processes) == 0, patterns: c.Keys, exited: c.exited.Sub(c.Start),
 		testsWaits: c.Preset.TestsWaits, outage: c.LongestOutage(c.exited.Sub(c.Start)), layout: c.Nodes.Layout,
+		unplanned: len(c.Faults) == 0 && !t.staleHolders,
 	}
 	rep := &Report{Report: *c.NewReport(c.Now())}
 	rep.Tested, rep.Verdict.Why = t, h.Troubles
 	rep.Verdict.Results = []history.Result{}
 	rep.Verdict.Outcome, t.Conclusion = e.conclude()
-	rep.Conclusion = t.Conclusion
+	t.Succeeded = e.succeeded()
+	t.Inapplicable = t.Succeeded && rep.Verdict.Outcome == history.Unknown && e.inapplicable()
+	for _, f := range t.Forgotten {
+		t.Conclusion += " " + f.String()
+	}
+	rep.FirstLock, rep.Conclusion = t.FirstLock, t.Conclusion
+	if rep.Verdict.Outcome != history.Unknown {
+		rep.Conclusion += " " + Basis
+	}
+	if t.staleHolders {
+		rep.Faults = append(rep.Faults, chaos.FaultCount{Fault: "stale holder", Times: t.Overlaps})
+	}
 	charts := []report.Block{rep.commandTimeline(c.tap.Holds())}
 	return rep, c.Write(rep, rep.page(charts), charts)
+}
+
+func (c *run) forgotten() (all []Forgotten) {
+	for _, f := range c.tap.Forgotten() {
+		all = append(all, Forgotten{Key: f.Key, Kind: f.Kind, Client: f.Number, Held: f.Held, Usual: f.Usual})
+	}
+	return all
 }
 
 func (c *run) hits(kinds []tap.Kind) (hits []Hit) {
@@ -121,7 +162,7 @@ func (c *run) hits(kinds []tap.Kind) (hits []Hit) {
 			hit.Process = s.process.Pid
 		}
 		if !h.TakenOver.IsZero() {
-			hit.takenOver, hit.untilRival = h.TakenOver.Sub(c.Start), h.TakenOver.Sub(h.From)
+			hit.untilRival = h.TakenOver.Sub(h.From)
 		}
 		hits = append(hits, hit)
 	}
@@ -130,7 +171,8 @@ func (c *run) hits(kinds []tap.Kind) (hits []Hit) {
 
 func (c *run) keyKinds(locked []tap.Kind, hits []Hit) (kinds []KeyKind) {
 	for _, k := range locked {
-		kind := KeyKind{Pattern: k.Pattern, Selected: k.Selected, Locks: k.Locks, Typical: k.Typical, NeverReleased: k.NeverReleased}
+		kind := KeyKind{Pattern: k.Pattern, Selected: k.Selected, Locks: k.Locks, Typical: k.Typical, Longest: k.Longest,
+			Faults: k.Overlaps, Takeovers: k.Overlaps, NeverReleased: k.NeverReleased}
 		kind.required = !k.NeverReleased && (k.Repeated || k.Longest > c.MaxTTL)
 		for _, h := range hits {
 			if k.Selected && h.Kind == k.Pattern {

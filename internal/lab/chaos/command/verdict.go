@@ -16,12 +16,16 @@ import (
 // This file decides the verdict of a run with a command. A pass is evidence, so it requires faults that
 // did what they are for. A failure blames the command, so it requires that chaos did not cause it.
 
+// Basis says what a pass or a failure rests on.
+const Basis = "This verdict rests on the command's exit status; chaos does not check your data."
+
 // evidence is everything that the verdict depends on.
 type evidence struct {
 	*Tested
 	injected    int      // faults of all kinds
 	troubles    []string // faults that could not be injected or undone
 	interrupted bool
+	unplanned   bool // no fault was planned
 	// unhandled is set if SIGTERM killed a service below a wrapper. hasChildren is set if the command had
 	// other processes when it was terminated.
 	unhandled, hasChildren bool
@@ -51,12 +55,10 @@ func (e *evidence) conclude() (history.Outcome, string) {
 		return history.Unknown, "The run was interrupted."
 	case slices.ContainsFunc(e.Hits, func(h Hit) bool { return h.Fault == testbed.Kill && h.Process == e.pid }):
 		return history.Unknown, "kill:holder killed the command itself, so it reported no result. Start your service from a script that outlives it and checks the result."
+	case e.FirstLock == 0 && failed && e.connected:
+		return history.Unknown, fmt.Sprintf("Nothing was tested: the command connected, but failed (%s) before it took a lock. Check its output and its settings. %s", ending, e.advice)
 	case e.FirstLock == 0 && failed && !e.Terminated:
-		text := fmt.Sprintf("The command failed (%s) before it took a lock, so no fault was injected.", ending)
-		if !e.connected {
-			text += " It never connected to the nodes."
-		}
-		return history.Fail, text + " " + e.advice
+		return history.Fail, fmt.Sprintf("The command failed (%s) before it took a lock, and never connected to the nodes. %s", ending, e.advice)
 	case e.FirstLock == 0:
 		return history.Unknown, "Nothing was tested: the command never took a lock. " + e.advice
 	case len(e.troubles) > 0 && failed:
@@ -72,25 +74,48 @@ func (e *evidence) conclude() (history.Outcome, string) {
 	case failed && e.reportsKill():
 		return history.Unknown, fmt.Sprintf("kill:holder killed a process that the command was waiting for, and the command reported that (%s). "+
 			"Make your script ignore the exit status of killed instances, and check the result instead.", ending)
+	case failed && e.injected == 0:
+		return history.Fail, fmt.Sprintf("The command failed (%s) without any fault.", ending)
+	case failed && e.Overlaps > 0:
+		return history.Fail, fmt.Sprintf("The command failed (%s) after %s overlapped a rival. "+
+			"The storage must check the fencing token on reads and writes, and the service must handle the rejection.", ending, report.Count(e.Overlaps, "stale holder"))
 	case failed:
 		return history.Fail, fmt.Sprintf("The command failed (%s) after %s.", ending, report.Count(e.injected, "fault"))
+	case e.unplanned:
+		return history.Unknown, "The command succeeded, but this run had no faults, so it tested nothing."
 	}
 	if gap := e.holderGap(); gap != "" {
 		return history.Unknown, gap
 	}
 	if e.Faults == 0 {
 		return history.Unknown, "Nothing was tested: no fault occurred while the command was locking on the affected nodes. " +
-			"Make it lock for longer. If it uses only one Redis, pass --nodes 1."
+			"Make it lock for longer, or pass a shorter --first-fault. If it uses only one Redis, pass --nodes 1."
 	}
 	if e.testsWaits && e.outage < shortestOutage {
 		advice := "Make the command lock for 25s, and any --duration as long."
 		if e.layout == testbed.Sentinel {
 			advice = "A failover ends the outage early, so pass --nodes 1, and make the command lock for 25s."
 		}
-		return history.Unknown, fmt.Sprintf("The command succeeded, but the outage was too short to test a call that waits for over %v and then returns ErrNoQuorum. %s",
-			e.outage.Truncate(time.Second), advice)
+		return history.Unknown, fmt.Sprintf("The command succeeded, but it saw only %v of the outage, so calls that wait longer before they return ErrNoQuorum went untested. %s",
+			e.outage.Truncate(100*time.Millisecond), advice)
 	}
 	return history.Pass, fmt.Sprintf("The command succeeded, with %s while it was locking.%s", report.Count(e.Faults, "fault"), e.caveat())
+}
+
+// succeeded computes [Tested.Succeeded].
+func (e *evidence) succeeded() bool {
+	return e.FirstLock > 0 && e.ExitCode == 0 && !e.interrupted && !e.unhandled && len(e.troubles) == 0
+}
+
+// inapplicable reports whether the faults cannot test a command like this one.
+func (e *evidence) inapplicable() bool {
+	switch {
+	case e.staleHolders:
+		return !e.fenced
+	case e.testsWaits:
+		return e.Faults > 0 && e.outage < shortestOutage
+	}
+	return len(e.Hits) > 0 && !slices.ContainsFunc(e.Hits, func(h Hit) bool { return h.Effect != ShortWork && h.Effect != CutShort })
 }
 
 // reportsKill reports whether the command's failure is just the death of a process that kill:holder
@@ -104,12 +129,15 @@ func (e *evidence) reportsKill() bool {
 // holderGap explains why the holder faults did not test the command. It returns "" if they did, or if
 // the run has none.
 func (e *evidence) holderGap() string {
-	if !e.holderFaults {
+	if !e.holderFaults && !e.staleHolders {
 		return ""
 	}
 	selected := slices.DeleteFunc(slices.Clone(e.Keys), func(k KeyKind) bool { return !k.Selected })
 	if len(selected) == 0 {
 		return fmt.Sprintf("Nothing was tested: no key matches --key %s. The command locked %s.", quoteAll(e.patterns), kindNames(e.Keys))
+	}
+	if e.staleHolders {
+		return e.staleGap()
 	}
 	if len(e.neverReleased()) == len(selected) {
 		return fmt.Sprintf("Nothing was tested: the command never released %s, so chaos cannot tell when a holder is working. "+
@@ -124,6 +152,18 @@ func (e *evidence) holderGap() string {
 	}
 	hits := slices.DeleteFunc(slices.Clone(e.Hits), func(h Hit) bool { return h.Kind != untested[0].Pattern })
 	return fmt.Sprintf("The command succeeded, but %s went untested: %s To test only some keys, pass --key PATTERN.", kindNames(untested), e.whyUntested(hits))
+}
+
+// staleGap explains why there was no stale holder. It returns "" if there was one.
+func (e *evidence) staleGap() string {
+	switch {
+	case e.Overlaps > 0:
+		return ""
+	case !e.fenced:
+		return "Nothing was tested: the command's locks have no fencing tokens. For Plain mode and other libraries, use paused-holder."
+	}
+	return "Nothing was tested: no holds overlapped. Run at least two instances, each with its own Locker, that want the same key at the same time. " +
+		"Semaphores, tickets and Once get no stale holders."
 }
 
 // neverReleased returns the selected kinds that holder faults skip.
@@ -150,7 +190,7 @@ func (h Hit) explain() string {
 	switch h.Effect {
 	case ShortWork:
 		return fmt.Sprintf("work on %s ends before a rival can take over, so a cut cannot make it overlap. Make it take longer than %s for this test, "+
-			"or run the instances as separate processes under paused-holder.", chaos.Quote(h.Kind), report.Short(h.untilRival.Round(100*time.Millisecond)))
+			"or use stale-holder.", chaos.Quote(h.Kind), report.Short(h.untilRival.Round(100*time.Millisecond)))
 	case NoRival:
 		text := fmt.Sprintf("no other client acquired %s after its holder's lease had expired. Run at least two instances that compete for the same keys.", key)
 		if h.Fault != testbed.Cut {
@@ -171,23 +211,28 @@ func (h Hit) explain() string {
 // caveat says where a pass means less than it seems.
 func (e *evidence) caveat() (text string) {
 	const shortestWork = 2 * time.Millisecond // that is not mostly the lock's own overhead
-	var brief, tooShort []KeyKind
+	var brief, tooShort, unrivaled []KeyKind
 	for _, k := range e.Keys {
 		switch {
 		case e.isTooShort(k):
 			tooShort = append(tooShort, k)
-		case k.Takeovers > 0 && k.Typical > 0 && k.Typical < shortestWork:
+		case e.staleHolders && k.Selected && k.Takeovers == 0:
+			unrivaled = append(unrivaled, k)
+		case !e.staleHolders && k.Takeovers > 0 && k.Typical > 0 && k.Typical < shortestWork:
 			brief = append(brief, k)
 		}
 	}
+	if len(unrivaled) > 0 {
+		text += fmt.Sprintf(" No holds of %s overlapped, so such keys went untested.", kindNames(unrivaled))
+	}
 	if len(tooShort) > 0 {
 		text += fmt.Sprintf(" Work on %s went untested, because it ends before a rival can take over. "+
-			"Make it outlast the lease, or run the instances as separate processes under paused-holder.", kindNames(tooShort))
+			"Make it outlast the lease, or use stale-holder.", kindNames(tooShort))
 	}
 	if len(brief) > 0 {
 		text += fmt.Sprintf(" Work on %s takes less than %v, so the faults may have missed it; slow it down for a stricter test.", kindNames(brief), shortestWork)
 	}
-	if e.fenced && len(e.Hits) > 0 {
+	if e.fenced && !e.staleHolders && len(e.Hits) > 0 {
 		text += " To test fencing, use stale-holder."
 	}
 	if e.testsWaits {

@@ -79,21 +79,27 @@ func verdictText(run *chaos.Report, paint palette) (text string) {
 	for _, why := range v.Why {
 		text += entry("  ?   ", plain, why)
 	}
-	switch v.Outcome {
+	return text + outcomeText(v.Outcome, run.Summary(), paint)
+}
+
+func outcomeText(outcome history.Outcome, summary string, paint palette) string {
+	switch outcome {
 	case history.Pass:
-		return text + entry("pass", paint.good, run.Summary())
+		return entry("pass", paint.good, summary)
 	case history.Fail:
-		return text + entry("FAIL", paint.bad, run.Summary())
+		return entry("FAIL", paint.bad, summary)
 	}
-	return text + entry("inconclusive", paint.bold, run.Summary())
+	return entry("inconclusive", paint.bold, summary)
 }
 
 // argument matches one shell word as command quotes it, along with a flag that precedes it.
 var argument = regexp.MustCompile(`(--[a-z-]+ )?('[^']*'|\\'|[^ '])+`)
 
-// rerunText wraps a command with backslashes, so that it fits the terminal and can still be pasted.
-func rerunText(command string) (text string) {
-	const label, continued = "rerun  ", " \\"
+func rerunText(command string) string { return commandText("rerun  ", command) }
+
+// commandText wraps a command with backslashes, so that it fits the terminal and can still be pasted.
+func commandText(label, command string) (text string) {
+	const continued = " \\"
 	line := label
 	for _, word := range argument.FindAllString(command, -1) {
 		if len(line+" "+word+continued) > pageWidth {
@@ -102,4 +108,14 @@ func rerunText(command string) (text string) {
 		line += " " + word
 	}
 	return text + line + "\n"
+}
+
+// presetsText describes the presets that need the built-in clients, or the others.
+func presetsText(builtIn bool) (text string) {
+	for _, p := range chaos.Presets {
+		if p.NeedsBuiltInClients() == builtIn {
+			text += entry(fmt.Sprintf("    %-16s", p.Name), plain, p.About)
+		}
+	}
+	return text
 }

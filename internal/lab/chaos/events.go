@@ -13,7 +13,7 @@ import (
 type Event struct {
 	At      time.Duration    `json:"at"` // when it happened, which may be before it is announced
 	Text    string           `json:"text,omitempty"`
-	Hint    bool             `json:"hint,omitempty"` // the user may have to act on Text
+	Hint    bool             `json:"hint,omitempty"` // Text is advice, or explains a delay
 	Fault   *history.Fault   `json:"fault,omitempty"`
 	Over    bool             `json:"over,omitempty"` // Fault has ended, rather than begun
 	Attempt *history.Attempt `json:"attempt,omitempty"`
@@ -41,7 +41,7 @@ func (r *Run) Say(format string, args ...any) {
 	r.Announce(Event{At: r.Now(), Text: fmt.Sprintf(format, args...)})
 }
 
-// Hint is like Say, for something that the user may have to act on.
+// Hint is like Say, for something that the user must see even if other events are hidden.
 func (r *Run) Hint(format string, args ...any) {
 	r.Announce(Event{At: r.Now(), Text: fmt.Sprintf(format, args...), Hint: true})
 }

@@ -1,0 +1,112 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos/audit"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos/command"
+	"github.com/quorumlock/quorumlock/internal/lab/history"
+)
+
+// auditName takes the place of a preset in redlock chaos audit.
+const auditName = "audit"
+
+// checkAudit rejects flags that do not apply to an audit.
+func (f *chaosFlags) checkAudit() error {
+	if len(f.cfg.Args) == 0 {
+		return errors.New("audit needs a command, as in: redlock chaos audit -- go test -count=1 ./...")
+	}
+	if len(f.faults) > 0 {
+		return errors.New("--fault does not apply to audit, which chooses its own faults")
+	}
+	var presets []string
+	for _, q := range audit.Questions {
+		presets = append(presets, q.Preset)
+	}
+	for _, name := range f.skip {
+		if !slices.Contains(presets, name) {
+			return fmt.Errorf("cannot skip %q: want %s", name, strings.Join(presets, ", "))
+		}
+	}
+	return nil
+}
+
+func (f *chaosFlags) runAudit(cmd *cobra.Command) error {
+	out, progress := cmd.OutOrStdout(), plainEvents(cmd.ErrOrStderr())
+	paint := paletteFor(out)
+	f.cfg.Notify = func(e chaos.Event) {
+		if e.Hint {
+			progress(e)
+		}
+	}
+	result, err := audit.Run(cmd.Context(), audit.Config{
+		Base: f.cfg, Skip: f.skip,
+		Run: func(ctx context.Context, cfg chaos.Config) (*command.Report, error) {
+			note := ""
+			if cfg.Preset.TestsWaits {
+				note = "; calls that wait sit out a long outage"
+			}
+			fmt.Fprintf(cmd.ErrOrStderr(), "redlock: chaos: running %s%s\n", cfg.Preset.Name, note)
+			cfg.Command = f.command(cmd.Flags(), cfg.Preset.Name, cfg)
+			if err := os.Mkdir(cfg.Dir, 0o777); err != nil {
+				return nil, err
+			}
+			return runChaos(ctx, cfg)
+		},
+		Answered: func(a audit.Answer) {
+			if !f.json {
+				fmt.Fprint(out, answerText(a, paint))
+			}
+		},
+	})
+	if err != nil {
+		_ = os.RemoveAll(f.cfg.Dir)
+		return noVerdict(cmd.Context(), err)
+	}
+	err = result.Write(f.cfg.Dir)
+	linkLatest(f.cfg.Dir)
+	page := filepath.Join(f.cfg.Dir, "index.html")
+	if f.json {
+		_ = json.NewEncoder(out).Encode(struct {
+			*audit.Report
+			Page string `json:"report"`
+		}{result, page})
+	} else {
+		fmt.Fprintf(out, "\n%sreport  %s\n", outcomeText(result.Verdict.Outcome, result.Summary, paint), page)
+	}
+	return verdictEnding(result.Verdict, err)
+}
+
+// answerText returns a question's line. Below it are the reason for anything but a pass, and the command
+// that repeats the run.
+func answerText(a audit.Answer, paint palette) string {
+	const indent, lastLines = "      ", 4
+	color := paint.bold
+	switch a.Outcome {
+	case history.Pass:
+		color = paint.good
+	case history.Fail:
+		color = paint.bad
+	}
+	text := fmt.Sprintf("  %s  %s (%s)\n", color(fmt.Sprintf("%-4s", a.Label())), a.Text, a.Preset)
+	if a.Outcome != history.Pass && a.Why != "" {
+		text += entry(indent, plain, a.Why)
+	}
+	for _, line := range a.LastLines[max(0, len(a.LastLines)-lastLines):] {
+		text += entry(indent+"  >", paint.faint, chaos.Shorten(line.Text, 200))
+	}
+	if a.Command != "" {
+		text += paint.faint(commandText(indent+" ", a.Command))
+	}
+	return text
+}

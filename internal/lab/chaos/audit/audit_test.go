@@ -1,0 +1,85 @@
+package audit
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/lab/chaos"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos/command"
+	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+)
+
+// passed returns the report of a command that holds orders briefly, and leads for the given time.
+func passed(leads time.Duration) *command.Report {
+	return &command.Report{
+		Report: chaos.Report{MaxTTL: 2 * time.Second, Verdict: history.Verdict{Outcome: history.Pass}, Faults: []chaos.FaultCount{{Times: 1}}},
+		Tested: &command.Tested{Succeeded: true, Locking: []history.Span{{Until: leads}},
+			Keys: []command.KeyKind{{Pattern: "orders/*", Longest: 5 * time.Millisecond}, {Pattern: "leader", Longest: leads}}},
+	}
+}
+
+func TestOutcomes(t *testing.T) {
+	fail := func(r *command.Report) { r.Verdict.Outcome, r.Tested.Succeeded = history.Fail, false }
+	flake := func(r *command.Report) { fail(r); r.Faults = nil }
+	miss := func(r *command.Report) { r.Verdict.Outcome = history.Unknown }
+	forget := func(r *command.Report) { miss(r); r.Tested.Forgotten = []command.Forgotten{{Key: "k"}} }
+	for name, c := range map[string]struct {
+		leads  time.Duration
+		nodes  int
+		skip   []string
+		preset string
+		change func(*command.Report)
+		want   string
+	}{
+		"long work":                 {leads: time.Minute, want: "pass pass pass pass pass: pass"},
+		"short work":                {want: "pass pass pass n/a pass: pass"},
+		"work within the lease":     {leads: time.Second, preset: isolatedHolder, change: miss, want: "pass pass pass n/a pass: pass"},
+		"long work without a rival": {leads: time.Minute, preset: isolatedHolder, change: miss, want: "pass pass pass inconclusive pass: unknown"},
+		"broken command":            {preset: "no-faults", change: fail, want: "FAIL: fail"},
+		"forgotten Unlock":          {preset: "no-faults", change: forget, want: "inconclusive pass pass n/a pass: unknown"},
+		"bug":                       {preset: killMinority, change: fail, want: "pass FAIL pass n/a pass: fail"},
+		"flaky command":             {preset: killMinority, change: flake, want: "pass inconclusive pass n/a pass: unknown"},
+		"nothing left":              {nodes: 1, skip: []string{"kill-majority", staleHolder}, want: "pass n/a skipped n/a skipped: unknown"},
+	} {
+		var labels []string
+		r, err := Run(t.Context(), Config{
+			Base: chaos.Config{Nodes: testbed.Spec{Nodes: c.nodes}}, Skip: c.skip,
+			Answered: func(a Answer) { labels = append(labels, a.Label()) },
+			Run: func(_ context.Context, cfg chaos.Config) (*command.Report, error) {
+				r := passed(c.leads)
+				if cfg.Preset.Name == c.preset {
+					c.change(r)
+				}
+				return r, nil
+			},
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := fmt.Sprint(strings.Join(labels, " "), ": ", r.Verdict.Outcome); got != c.want {
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
+	}
+}
+
+// A short command gets its faults early, and cuts only where they matter. An interrupted audit does not pass.
+func TestRunsFitTheCommand(t *testing.T) {
+	ctx, interrupt := context.WithCancel(t.Context())
+	defer interrupt()
+	var runs []string
+	r, err := Run(ctx, Config{Answered: func(Answer) {}, Run: func(_ context.Context, cfg chaos.Config) (*command.Report, error) {
+		if runs = append(runs, fmt.Sprintf("%s %v %v", cfg.Dir, cfg.FirstFault, cfg.Keys)); cfg.Preset.Name == isolatedHolder {
+			interrupt()
+		}
+		return passed(3 * time.Second), nil
+	}})
+	want := []string{"no-faults 0s []", "kill-minority 375ms []", "kill-majority 375ms []", "isolated-holder 375ms [leader]"}
+	if err != nil || !slices.Equal(runs, want) || r.Verdict.Outcome != history.Unknown {
+		t.Errorf("got the runs %q, %+v and %v", runs, r, err)
+	}
+}

@@ -16,6 +16,8 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // wantChaos runs redlock chaos in the root of the repository, and checks its exit code and output.
@@ -34,15 +36,22 @@ func TestChaosExample(t *testing.T) {
 	if testing.Short() {
 		t.Skip("runs for seconds of real time")
 	}
-	commands := regexp.MustCompile(`(?m)^redlock chaos (paused-holder -- examples/.*)$`).FindAllStringSubmatch(read(t, "../../docs/chaos.md"), -1)
+	commands := regexp.MustCompile(`(?m)^redlock chaos (stale-holder -- examples/.*)$`).FindAllStringSubmatch(read(t, "../../docs/chaos.md"), -1)
 	if len(commands) != 2 {
 		t.Fatalf("docs/chaos.md has the example commands %q, want two", commands)
 	}
 	for i, code := range []int{exitFail, exitPass} {
-		t.Run("", func(t *testing.T) {
-			t.Parallel()
-			wantChaos(t, code, "increments succeeded", strings.Fields(commands[i][1])...)
-		})
+		// Only a pause needs the example's full length.
+		for preset, flags := range map[string]string{"stale-holder": " -for 2s", "paused-holder": ""} {
+			t.Run(preset, func(t *testing.T) {
+				if flags == "" {
+					testutil.Slow(t)
+				}
+				t.Parallel()
+				line := strings.Replace(commands[i][1], "stale-holder", preset, 1) + flags
+				wantChaos(t, code, "increments succeeded", strings.Fields(line)...)
+			})
+		}
 	}
 }
 
@@ -61,6 +70,67 @@ func TestChaosCommandVerdicts(t *testing.T) {
 	wantChaos(t, exitUnknown, "odd number from 1 to 15, not 2", "--nodes", "embedded:2", "--", "true")
 	wantChaos(t, exitUnknown, "docker run --rm --network host -e REDLOCK_ADDRS -e REDLOCK_MAX_TTL IMAGE", "--max-ttl", "4s", "--", "sleep", "1")
 	wantChaos(t, exitUnknown, "pass --nodes 1", "--", "redlock", "status") // which connects, but does not lock
+	wantChaos(t, exitUnknown, "require no Config.Replicas", "--", "env", "REDLOCK_REPLICAS=2", "redlock", "run", "k", "--", "true")
+	wantChaos(t, exitUnknown, "no holds overlapped", "stale-holder", "--", "redlock", "run", "k", "--", "true")
+	wantChaos(t, exitUnknown, "needs a command", "stale-holder")
+	wantChaos(t, exitUnknown, "needs a command", "audit")
+	wantChaos(t, exitUnknown, "want kill-minority, ", "audit", "--skip", "flap", "--", "true")
+	wantChaos(t, exitUnknown, "--skip applies only", "--skip", "stale-holder", "--", "true")
+	wantChaos(t, exitFail, "fails without faults, so the audit stopped", "audit", "--", "false")
+}
+
+// A lock in another database is granted without a restart wait.
+func TestChaosOnAnotherDatabase(t *testing.T) {
+	needRedisServer(t)
+	wantChaos(t, exitUnknown, "The command succeeded", "no-faults", "--nodes", "process:1", "--", "sh", "-c", "redlock run -a redis://$REDLOCK_ADDRS/15 k -- true")
+}
+
+// Chaos restores the user's node despite a second signal, and names it if a third makes it give up.
+func TestChaosRestoresOwnNodes(t *testing.T) {
+	needRedisServer(t)
+	for _, givesUp := range []bool{false, true} {
+		t.Run(fmt.Sprint("gives up: ", givesUp), func(t *testing.T) {
+			t.Parallel()
+			bed, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Process, Nodes: 1})
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer bed.Close()
+			// The test kills and starts the node itself, when the commands ask for it.
+			dir, server := t.TempDir(), bed.Nodes()[0]
+			r := startChaos(t, dir, "redlock chaos --max-ttl 2s --duration 5m --fault kill:1@0s --kill-cmd 'touch kill' --start-cmd 'touch start' --addr "+server.Addr())
+			obey := func(file string, do func(context.Context) error) {
+				for deadline := time.Now().Add(time.Minute); os.Remove(filepath.Join(dir, file)) != nil; time.Sleep(20 * time.Millisecond) {
+					if time.Now().After(deadline) {
+						t.Fatalf("chaos did not run the %s command", file)
+					}
+				}
+				if err := do(t.Context()); err != nil {
+					t.Fatal(err)
+				}
+			}
+			interrupt := func(says string) {
+				time.Sleep(250 * time.Millisecond) // signals in quick succession count as one
+				_ = r.Process.Signal(syscall.SIGTERM)
+				r.await(says + " node 1")
+			}
+			obey("kill", server.Kill)
+			r.await("kill: node 1")
+			interrupt("restoring")
+			interrupt("still restoring")
+			if givesUp {
+				interrupt("you must restart or unpause")
+				r.wantExit(128+int(syscall.SIGTERM), server.Addr())
+				return
+			}
+			obey("start", func(ctx context.Context) error { return server.Start(ctx, testbed.Keep) })
+			r.await("end of kill")
+			if r.await("rerun"); strings.Contains(r.seen, "is not granting locks") {
+				t.Errorf("the restored node is reported as down:\n%s", r.seen)
+			}
+			_ = r.Wait()
+		})
+	}
 }
 
 // chaosRun is a run of redlock chaos in the background.
@@ -83,7 +153,7 @@ func startChaos(t *testing.T, dir, line string) *chaosRun {
 	r.Dir, r.Env = dir, append(os.Environ(), "TMPDIR="+dir+"/tmp", "DOCKER_HOST=unix://"+dir+"/none.sock")
 	pipe, err := r.StdoutPipe()
 	r.Stderr, r.output = r.Stdout, bufio.NewScanner(pipe)
-	if err := errors.Join(err, os.Mkdir(dir+"/tmp", 0o700), r.Start()); err != nil {
+	if err := errors.Join(err, os.MkdirAll(dir+"/tmp", 0o700), r.Start()); err != nil {
 		t.Fatal(err)
 	}
 	return r
@@ -115,6 +185,7 @@ func (r *chaosRun) wantExit(code int, says string) {
 
 // A service that runs until it is terminated passes if it exits with status 0 on SIGTERM.
 func TestChaosDuration(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	r := startChaos(t, t.TempDir(), `redlock chaos --nodes embedded:3 --duration 2s -- sh -c 'trap "exit 0" TERM; redlock run k -- sleep 300'`)
 	r.await("end of kill: node")
@@ -124,6 +195,7 @@ func TestChaosDuration(t *testing.T) {
 
 // The verdict comes from the service, and from what its wrapper does afterwards.
 func TestChaosBehindWrappers(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	const source = `package main
 import ("os"; "os/exec"; "os/signal"; "strconv"; "syscall")
@@ -174,6 +246,7 @@ func writeFiles(t *testing.T, files map[string]string) string {
 
 // A holder fault that did not do what it is for makes the run inconclusive, and the verdict says why.
 func TestChaosHolderVerdicts(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	// A script continues past untilEvent once the run has printed the case's event.
 	const holder, untilEvent = `redlock run a -- sleep 300 & `, `until [ -e done ]; do sleep 0.1; done; sleep 0.5; `
@@ -206,6 +279,7 @@ func TestChaosHolderVerdicts(t *testing.T) {
 
 // The holder is also found behind the proxies of servers with replicas.
 func TestChaosPausesHolderWithReplicas(t *testing.T) {
+	testutil.Slow(t)
 	for _, layout := range []string{"sentinel", "cluster"} {
 		t.Run(layout, func(t *testing.T) {
 			t.Parallel()
@@ -218,6 +292,7 @@ func TestChaosPausesHolderWithReplicas(t *testing.T) {
 
 // A holder that the command did not start is left alone, even if it uses the same proxies.
 func TestChaosSparesOtherProcesses(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	dir := t.TempDir()
 	r := startChaos(t, dir, `redlock chaos --nodes embedded:3 --fault kill:holder@0s --fault pause:holder@0s+1s -- `+

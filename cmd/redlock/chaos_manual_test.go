@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // This file runs the examples in docs/chaos.md.
@@ -72,26 +73,30 @@ func export(ctx context.Context) error { ` + work + `; return ctx.Err() }
 }
 
 func TestChaosGoTest(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
-	line := fromManual(t, `(?m)^(redlock chaos \S+ -- go test .*)$`)[0]
+	line := fromManual(t, `(?m)^(redlock chaos isolated-holder -- go test .*)$`)[0]
 	startChaos(t, manualsTest(t, "time.Sleep(4 * time.Second)"), line).wantExit(exitFail, "two instances are running the job")
+	startChaos(t, manualsTest(t, "select { case <-ctx.Done(): case <-time.After(4 * time.Second): }"), line).wantExit(exitPass, "cut:holder ×")
 }
 
 // Work that ends before its lease cannot overlap, even if it ignores its context, so that is not a pass.
 func TestChaosGoTestWithShortWork(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
-	line := fromManual(t, `(?m)^(redlock chaos \S+ -- go test .*)$`)[0]
+	line := fromManual(t, `(?m)^(redlock chaos isolated-holder -- go test .*)$`)[0]
 	startChaos(t, manualsTest(t, "time.Sleep(200 * time.Millisecond)"), line).wantExit(exitUnknown, "Make it take longer than")
 }
 
 // The CI steps use real Redis or none, pass on a correct service, and upload the report.
 func TestChaosInCI(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	steps := fromManual(t, `(?s)- run: (redlock chaos .*?)\n.*? path: (\S+)`)
 	startChaos(t, t.TempDir(), steps[0]).wantExit(exitUnknown, "a Docker engine is not available")
 	needDocker(t)
-	dir := manualsTest(t, "select { case <-ctx.Done(): case <-time.After(4 * time.Second): }")
-	startChaos(t, dir, withDocker(steps[0])).wantExit(exitPass, "The run used 5 Redis containers")
+	dir := counterTest(t)
+	startChaos(t, dir, withDocker(steps[0])).wantExit(exitPass, "Each run used 5 Redis containers")
 	if pages, _ := filepath.Glob(filepath.Join(dir, steps[1], "index.html")); len(pages) != 1 {
 		t.Errorf("%s contains the reports %q, want one", steps[1], pages)
 	}
@@ -99,6 +104,7 @@ func TestChaosInCI(t *testing.T) {
 
 // A service with its own client can be tested on one server, behind Sentinel and in a cluster.
 func TestChaosNewUniversal(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	needRedisServer(t)
 	dir := newService(t, map[string]string{"main.go": `package main
@@ -137,14 +143,15 @@ func main() {
 
 // A bug is found in a container too, where no signal can reach the holder.
 func TestChaosInContainer(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	image, program := needDocker(t), buildGallery(t)
 	if _, err := exec.LookPath("docker"); err != nil {
 		t.Skip(err)
 	}
-	service := fmt.Sprintf("-v %s:/gallery:ro -e TMPDIR=/ --entrypoint /gallery %s -bug ignores-context -hold 5s", program, image)
+	service := fmt.Sprintf("-v %s:/gallery:ro -e TMPDIR=/ --entrypoint /gallery %s -bug no-fencing -hold 5ms -for 3s", program, image)
 	line := fromManual(t, `(?m)^redlock chaos (.* docker run .*) my-service-test$`)[0]
-	startChaos(t, t.TempDir(), withDocker("redlock chaos --nodes process:3 "+line+" "+service)).wantExit(exitFail, "corrupted: lost")
+	startChaos(t, t.TempDir(), withDocker("redlock chaos --nodes process:3 "+line+" "+service)).wantExit(exitFail, "corrupted: ")
 }
 
 // The manual's --key flags leave out a key that has no rivals.
@@ -159,6 +166,7 @@ func TestChaosKeyExample(t *testing.T) {
 // A service that locks with plain SET NX loses updates when it is paused for longer than its own TTL,
 // which the nodes do not cap.
 func TestChaosPlainSetNX(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	dir := newService(t, map[string]string{"check.sh": "#!/bin/sh\n./service & ./service && wait $!\n", "main.go": `package main
 import ("context"; "log"; "os"; "time"; "github.com/redis/go-redis/v9")
@@ -183,6 +191,7 @@ func main() {
 
 // SET NX keys that are never released neither earn a pass nor prevent one, and the verdict names them.
 func TestChaosKeysThatExpire(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	dir := newService(t, map[string]string{"main.go": `package main
 import ("context"; "fmt"; "os"; "time"; "github.com/quorumlock/quorumlock/redlock"; "github.com/redis/go-redis/v9")

@@ -34,6 +34,7 @@ type benchFlags struct {
 	callers   []int
 	faults    []string
 	asJSON    bool
+	benchfmt  bool
 	path      string // where to write the HTML report
 }
 
@@ -64,9 +65,9 @@ func (f *benchFlags) add(flags *pflag.FlagSet) {
 	flags.Lookup("rtt").DefValue = "" // or the help page says "(default [])"
 	flags.StringArrayVar(&f.zones, "zones", nil, "start a node for each ZONE=TIME in this `LIST`; repeat the flag to compare layouts")
 	flags.StringSliceVar(&f.scenarios, "scenarios", nil, "compare the scenarios in this `LIST`: healthy, slow, dead, zone-lost")
-	flags.IntVar(&f.repeat, "repeat", 3, "`NUMBER` of runs for each row of a comparison")
+	flags.IntVar(&f.repeat, "repeat", 3, "`NUMBER` of runs for each row of a comparison; if given, also repeats a single setup")
 	flags.BoolVar(&cfg.Durable, "durable", false, "start durable nodes, with appendfsync always instead of everysec")
-	flags.IntVar(&cfg.Workers, "workers", 64, "`NUMBER` of goroutines that lock in each process")
+	flags.IntVar(&cfg.Workers, "workers", 64, "`NUMBER` of goroutines that lock in each process; if omitted, --rate uses as many as it needs, up to "+report.Grouped(bench.MaxWorkers))
 	flags.IntSliceVar(&f.callers, "callers", nil, "run once for each of these `NUMBERS` of workers (see below)")
 	flags.IntVar(&cfg.Processes, "processes", 1, "`NUMBER` of client processes")
 	flags.StringVar((*string)(&cfg.Keys), "keys", "distinct", "which `KEYS` to lock; see below")
@@ -78,6 +79,7 @@ func (f *benchFlags) add(flags *pflag.FlagSet) {
 	flags.StringArrayVar(&f.faults, "fault", nil, "inject a `FAULT` such as kill:2@5s+3s; can be repeated")
 	flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed `NUMBER` for choosing the nodes that faults hit")
 	flags.BoolVar(&f.asJSON, "json", false, "print the result as JSON")
+	flags.BoolVar(&f.benchfmt, "benchfmt", false, "print each run in Go's benchmark format")
 	flags.StringVar(&f.path, "page", "", "write an HTML report with charts to `FILE`")
 	f.reach.add(flags, useThese)
 	group(flags, "Your Redis nodes", func(flags *pflag.FlagSet) {
@@ -110,6 +112,12 @@ func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
 	}
 	if !(cfg.Rate >= 0 && cfg.Rate <= 1e9) {
 		return errors.New("--rate must be a number from 0 to 1e9")
+	}
+	if cfg.Rate > 0 && !given("workers") && !given("callers") {
+		cfg.Workers, cfg.OnDemand = bench.MaxWorkers, true
+	}
+	if f.asJSON && f.benchfmt {
+		return errors.New("--json and --benchfmt cannot be used together")
 	}
 	if err := f.completeSetups(given); err != nil {
 		return err
@@ -178,12 +186,13 @@ func (f *benchFlags) run(cmd *cobra.Command) (err error) {
 	cfg.Notify = benchProgress(cmd.ErrOrStderr(), cfg.Duration)
 	var result interface {
 		Page() *report.Page
+		Benchfmt() string
 		Problem() error
 	}
 	switch {
 	case len(f.callers) > 0:
 		result, err = bench.RunCurve(cmd.Context(), cfg, f.callers)
-	case f.compares():
+	case f.compares() || cmd.Flags().Changed("repeat"):
 		result, err = bench.Compare(cmd.Context(), cfg, f.setups, f.wantedScenarios(), f.repeat)
 	default:
 		result, err = bench.Run(cmd.Context(), cfg)
@@ -193,14 +202,18 @@ func (f *benchFlags) run(cmd *cobra.Command) (err error) {
 		return err
 	}
 	page := result.Page()
-	if f.asJSON {
+	switch {
+	case f.asJSON:
 		err = json.NewEncoder(cmd.OutOrStdout()).Encode(result)
-	} else {
+	case f.benchfmt:
+		_, err = io.WriteString(cmd.OutOrStdout(), result.Benchfmt())
+		fmt.Fprint(cmd.ErrOrStderr(), bench.Summary(page))
+	default:
 		_, err = io.WriteString(cmd.OutOrStdout(), bench.Text(page))
 	}
 	if f.path != "" {
 		if problem := result.Problem(); problem != nil { // The terminal shows it as the command's error.
-			page.Warnings = append(page.Warnings, strings.Split(problem.Error(), "\n")...)
+			page.Warnings = append(strings.Split(problem.Error(), "\n"), page.Warnings...)
 		}
 		var html strings.Builder
 		err = errors.Join(err, page.Write(&html), os.WriteFile(f.path, []byte(html.String()), 0o666))

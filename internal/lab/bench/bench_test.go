@@ -118,7 +118,7 @@ func TestRateWithLongHold(t *testing.T) {
 // The due times of a tiny rate do not overflow into the past.
 func TestTinyRate(t *testing.T) {
 	task := task{Load: Load{Processes: 1, Workers: 1, Rate: 1e-300}}
-	if due := task.spec(nil, nil).Due(0, 1); due < 24*time.Hour {
+	if due := task.spec(nil, nil).Due(1); due < 24*time.Hour {
 		t.Errorf("the second lock is due after %v", due)
 	}
 }
@@ -154,6 +154,7 @@ func TestOverdueLocksCount(t *testing.T) {
 				r.add(sent, len(r.Series))
 				return nil
 			})
+			r.finish(duration)
 			near := func(got, want float64) bool { return math.Abs(got-want) <= 0.02*want }
 			due := milliseconds(duration) // one per millisecond
 			if err != nil || !near(float64(r.Lock.count()), due) || !near(float64(r.Locks), due/2) || !near(r.Lock.at(75), due/4) || !near(r.Lock.at(100), due/2) {
@@ -180,7 +181,7 @@ func TestWarmupBacklogIsDropped(t *testing.T) {
 				return nil
 			})
 			r.finish(task.Duration)
-			notes := fmt.Sprint(r.incidents(true))
+			notes := fmt.Sprint(r.warnings())
 			// Each worker may still be busy with one lock from the warm-up.
 			if n := r.Lock.count(); err != nil || n < 4998 || n > 5002 || r.Lock.at(99) > 1010 || !strings.Contains(notes, "of the 5,000 locks") {
 				t.Errorf("hang %v: got %d latencies; %v\n%s", hang, n, err, notes)
@@ -318,6 +319,7 @@ func TestCollapseShows(t *testing.T) {
 			r.add(sent, len(r.Series))
 			return nil
 		})
+		r.finish(task.Duration)
 		// A worker may spend up to one TTL of the five seconds in Unlock.
 		if last := r.Series[len(r.Series)-1]; err != nil || r.Others.Lost != 7 || r.Unfinished != 4 || r.Lock.at(100) < 2000 || last.P99 != 0 {
 			t.Errorf("got %d lost leases and %d unfinished calls, of %v ms, and at last %s; %v", r.Others.Lost, r.Unfinished, r.Lock.at(100), &last, err)

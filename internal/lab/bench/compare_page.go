@@ -12,18 +12,20 @@ import (
 
 // Page presents the comparison: the result, one table, and a percentile chart for each scenario.
 func (c *Comparison) Page() *report.Page {
-	load := c.Runs[0].Load
+	if c.repeatsOnly {
+		return c.pageOfRepeats()
+	}
 	page := &report.Page{
-		Title: "What a quorum costs",
-		Lead:  c.headlines(),
+		Title:    "What a quorum costs",
+		Headline: append(bottleneckHeadline(c.Runs...), c.headlines()...),
+		Warnings: c.warnings(),
+		Lead:     c.Runs[0].describeFaults(),
 		Blocks: []report.Block{{
 			Heading: "Lock latency and throughput",
-			Text: "Each run uses freshly started nodes, with " + report.Count(load.Workers*load.Processes, "worker") +
-				" locking and unlocking in a loop. The nodes and the clients share one machine, so they compete for its CPU and disk.",
-			Table: c.table(),
+			Text:    "The nodes and the clients share one machine, so they compete for its CPU and disk.",
+			Table:   c.table(),
 		}},
-		Warnings: warnIfPartial(c.Interrupted),
-		Footer:   c.notes(),
+		Footer: c.notes(),
 	}
 	if len(c.Runs[0].RTT) > 0 {
 		page.Blocks = append(page.Blocks, report.Block{
@@ -33,6 +35,9 @@ func (c *Comparison) Page() *report.Page {
 		})
 	}
 	for i, runs := range c.byScenario() {
+		if !slices.ContainsFunc(runs, func(r *Result) bool { return r.Locks > 0 }) {
+			continue
+		}
 		var lines []report.Line
 		for _, r := range runs {
 			// A run without locks keeps its empty line, so that a setup has one color in all charts.
@@ -49,6 +54,33 @@ func (c *Comparison) Page() *report.Page {
 		page.Blocks = append(page.Blocks, block)
 	}
 	return page
+}
+
+// pageOfRepeats presents the median run of the only setup, and the range of all runs.
+func (c *Comparison) pageOfRepeats() *report.Page {
+	r := c.Runs[0]
+	page := r.Page()
+	page.Warnings = append(warnIfPartial(c.Interrupted), r.repeatedWarnings()...)
+	if len(r.Repeats) > 1 && r.Locks > 0 {
+		low, high := r.span((*Result).p50)
+		lowTail, highTail := r.span((*Result).p99)
+		page.Lead = slices.Insert(page.Lead, 0, fmt.Sprintf("This is the median of %d runs, in which p50 was %s to %s, and p99 was %s to %s.",
+			len(r.Repeats), short(low), short(high), short(lowTail), short(highTail)))
+	}
+	return page
+}
+
+// warnings lists the rows without locks before the others.
+func (c *Comparison) warnings() []string {
+	var down, others []string
+	for _, r := range c.Runs {
+		if own := labeled(r.name(), r.repeatedWarnings()); r.Locks == 0 {
+			down = append(down, own...)
+		} else {
+			others = append(others, own...)
+		}
+	}
+	return slices.Concat(warnIfPartial(c.Interrupted), down, others)
 }
 
 func (c *Comparison) byScenario() (groups [][]*Result) {
@@ -79,11 +111,11 @@ func (c *Comparison) headlines() (lines []string) {
 	return lines
 }
 
-// headline states the median latency of each run, and which differences are within the noise.
+// headline states the p50 and p99 of each run, and which differences are within the noise.
 func headline(common string, runs []*Result, describe, name func(*Result) string) string {
 	var medians, similar []string
 	for i, r := range runs {
-		median := r.Lock.text(50)
+		median := r.Lock.text(50) + " (p99 " + r.Lock.text(99) + ")"
 		if r.Locks == 0 {
 			median = "no locks"
 		}
@@ -158,7 +190,7 @@ func (c *Comparison) table() *report.Table {
 			figures = []string{
 				report.Grouped(r.PerSecond) + r.deviation(func(r *Result) float64 { return r.PerSecond }),
 				r.Lock.text(50), span,
-				r.Lock.text(99) + r.deviation(func(r *Result) float64 { return r.Lock.at(99) }),
+				r.Lock.text(99) + r.deviation((*Result).p99),
 				ratio,
 			}
 		}
@@ -196,7 +228,7 @@ func (c *Comparison) base() *Result {
 	return c.Runs[max(0, slices.IndexFunc(c.Runs, func(r *Result) bool { return r.Locks > 0 }))]
 }
 
-// notes explain the table, describe the setup, and list errors and faults.
+// notes explain the table, describe the setup, and list the faults.
 func (c *Comparison) notes() []string {
 	var notes []string
 	if base := c.base(); base.Locks > 0 {
@@ -219,14 +251,10 @@ func (c *Comparison) notes() []string {
 		}
 	}
 	first := c.Runs[0]
-	notes = append(notes, first.describeLoad(report.Count(first.Load.Workers, "worker"))...)
+	notes = append(notes, first.describeLoad(first.describeWorkers())...)
 	notes = append(notes, first.describeServers(report.Plural(nodeNouns[first.Kind])), first.describeMachine())
 	for _, r := range c.Runs {
-		for _, run := range r.runs() {
-			for _, text := range run.incidents(run == r) {
-				notes = append(notes, r.name()+": "+text)
-			}
-		}
+		notes = append(notes, labeled(r.name(), r.incidents())...)
 	}
 	return notes
 }

@@ -67,24 +67,31 @@ func (c *Curve) Page() *report.Page {
 	lost := c.chart(countAxis, []string{"lost leases"}, func(r *Result) []float64 {
 		return []float64{float64(r.Others.Lost)}
 	})
-	first, most := c.Steps[0], c.Steps[len(c.Steps)-1].Load.Workers
+	first, last := c.Steps[0], c.Steps[len(c.Steps)-1]
 	peak := slices.MaxFunc(c.Steps, func(a, b *Result) int { return cmp.Compare(a.PerSecond, b.PerSecond) })
-	return &report.Page{
-		Title: "How locking scales with callers",
-		Lead: slices.Concat(
-			[]string{fmt.Sprintf("Throughput was highest with %s, at %s.", report.Count(peak.Load.Workers, "caller"), peak.headline())},
-			first.describeLoad("up to "+report.Count(most, "caller")),
-			[]string{first.describeServers(first.describeNodes()), first.describeMachine()},
-		),
-		Blocks: []report.Block{
-			{Heading: "Throughput", Text: "Locks acquired and released per second. A caller is a goroutine that locks and unlocks in a loop.", Chart: throughput},
-			{Heading: "Latency", Text: "How long the callers took to acquire a lock, and how long a separate, idle process took to lock a free key.", Chart: latency},
-			{Heading: "Lost leases", Text: "How many long-lived leases were lost while the callers were running in the same process.", Chart: lost},
-			{Heading: "Results", Table: c.table()},
-		},
+	page := &report.Page{
+		Title:    "How locking scales with callers",
+		Headline: []string{fmt.Sprintf("Throughput was highest with %s: %s", report.Count(peak.Load.Workers, "caller"), peak.headline())},
 		Warnings: warnIfPartial(c.Interrupted),
-		Footer:   c.notes(),
+		Lead:     append(first.describeLoad("up to "+report.Count(last.Load.Workers, "caller")), first.describeServers(first.describeNodes())),
+		Blocks: []report.Block{
+			{Heading: "Results", Table: c.table()},
+			{Heading: "Throughput", Chart: throughput},
+			{Heading: "Lock latency", Chart: latency},
+		},
+		Footer: append(c.notes(), first.describeMachine()),
 	}
+	if last != peak {
+		page.Headline = append(page.Headline, fmt.Sprintf("With %s: %s", report.Count(last.Load.Workers, "caller"), last.headline()))
+	}
+	page.Headline = append(bottleneckHeadline(peak, last), page.Headline...)
+	for _, r := range c.Steps {
+		page.Warnings = append(page.Warnings, labeled(report.Count(r.Load.Workers, "caller"), r.warnings())...)
+	}
+	if slices.ContainsFunc(c.Steps, func(r *Result) bool { return r.Others.Lost > 0 }) {
+		page.Blocks = append(page.Blocks, report.Block{Heading: "Lost leases", Chart: lost})
+	}
+	return page
 }
 
 // chart plots values against the number of callers.
@@ -94,7 +101,7 @@ func (c *Curve) chart(y report.Axis, names []string, values func(*Result) []floa
 		About: names[0] + " by number of callers",
 		X:     report.Axis{Name: "callers", Scale: report.Log, Format: report.Grouped[float64]},
 		Y:     y,
-		Lines: report.Lines(c.Steps, callers, names, values),
+		Lines: colored(report.Lines(c.Steps, callers, names, values)),
 	}
 }
 
@@ -117,7 +124,7 @@ func (c *Curve) table() *report.Table {
 	return table
 }
 
-// notes explain the table, and list errors and faults.
+// notes explain the table, and list the faults.
 func (c *Curve) notes() []string {
 	notes := []string{
 		"p50, p99 and max are the time that callers took to acquire a lock.",
@@ -125,9 +132,7 @@ func (c *Curve) notes() []string {
 		"Idle p50 and p99 are the time that a separate process took to lock a free key.",
 	}
 	for _, r := range c.Steps {
-		for _, text := range r.incidents(true) {
-			notes = append(notes, report.Count(r.Load.Workers, "caller")+": "+text)
-		}
+		notes = append(notes, labeled(report.Count(r.Load.Workers, "caller"), r.incidents())...)
 	}
 	return notes
 }

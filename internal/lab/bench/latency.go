@@ -34,6 +34,15 @@ func (l Latency) merge(more Latency) {
 	}
 }
 
+// mergeCutOff adds the waiting times of calls that never completed. Such a time is only a lower bound: it
+// can show that a call was slow, but not that it was fast. None therefore counts as less than l's median.
+func (l Latency) mergeCutOff(waited Latency) {
+	median := l.bucketAt(50)
+	for bucket, count := range waited {
+		l[max(bucket, median)] += count
+	}
+}
+
 func (l Latency) count() (all int64) {
 	for _, count := range l {
 		all += count
@@ -43,11 +52,18 @@ func (l Latency) count() (all int64) {
 
 // at returns a percentile in milliseconds.
 func (l Latency) at(percent float64) float64 {
+	if len(l) == 0 {
+		return 0
+	}
+	return math.Round(math.Exp(float64(l.bucketAt(percent))/100)) / 1000
+}
+
+func (l Latency) bucketAt(percent float64) int {
 	left := percent / 100 * float64(l.count())
 	for _, bucket := range slices.Sorted(maps.Keys(l)) {
 		left -= float64(l[bucket])
 		if left <= 0 {
-			return math.Round(math.Exp(float64(bucket)/100)) / 1000
+			return bucket
 		}
 	}
 	return 0

@@ -17,7 +17,8 @@ import (
 // Load describes the work that the client processes generate.
 type Load struct {
 	Processes  int           `json:"processes"`
-	Workers    int           `json:"workers"` // goroutines per process, each locking and unlocking in a loop
+	Workers    int           `json:"workers"`                     // goroutines per process, each locking and unlocking in a loop
+	OnDemand   bool          `json:"workers_on_demand,omitempty"` // Workers is only a limit; requires Rate
 	Keys       Keys          `json:"keys"`
 	Rate       float64       `json:"rate,omitempty"` // total locks per second, or 0 for no limit
 	Hold       time.Duration `json:"hold"`
@@ -31,14 +32,9 @@ type Load struct {
 	Leases int `json:"leases,omitempty"`
 }
 
-// warmup is how long the workers run before the measurement starts. A lock is counted when it is
-// released, so the count reaches its steady rate only after one hold.
-func (l *Load) warmup() time.Duration {
-	if l.Hold >= l.Duration { // Don't wait for up to an hour. No lock is counted, and the result says why.
-		return 0
-	}
-	return min(time.Second, l.Duration/4) + l.Hold
-}
+// MaxWorkers is the default limit for the workers that each process starts to sustain a rate. It bounds
+// the memory that an outage or an impossible rate takes.
+const MaxWorkers = 10_000
 
 // interval is the time between two points of a chart.
 func (l *Load) interval() time.Duration { return max(100*time.Millisecond, l.Duration/100) }

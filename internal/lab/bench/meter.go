@@ -11,6 +11,9 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
+// lateAfter is the delay that a timer alone can cause.
+const lateAfter = time.Millisecond
+
 // meter collects the measurements of one process. It is safe for concurrent use.
 type meter struct {
 	leases []*redlock.Lease // held for the whole run
@@ -62,6 +65,9 @@ func (m *meter) record(c load.Cycle) {
 		m.now.Errors["lock: "+kindOf(c.Err)]++
 	default:
 		m.now.Locks++
+		if m.paced && c.Late > max(lateAfter, c.Lock/4) {
+			m.now.Late++
+		}
 		m.workers[c.Worker]++
 		m.now.Lock.record(c.Lock)
 		m.now.Unlock.record(c.Unlock)
@@ -129,13 +135,19 @@ func (m *meter) last(workers *load.Generator) *Result {
 	for _, waited := range workers.Waiting() {
 		m.recordWait(waited, 1)
 	}
-	workers.Backlog(m.recordWait)
+	workers.Backlog(func(waited time.Duration, count int64) {
+		m.recordWait(waited, count)
+		if waited > lateAfter {
+			m.now.Late += count
+		}
+	})
 	waited, unfinished := m.waited, m.unfinished
 	m.begin, m.end, m.waited = time.Time{}, time.Time{}, Latency{} // Nothing counts from now on.
 	m.mu.Unlock()
 
 	r := m.next()
-	r.PerWorker, r.Waited, r.Unfinished = m.workers, waited, unfinished
+	r.PerWorker, r.Waited, r.Unfinished = m.workers[:max(1, workers.Workers())], waited, unfinished
+	r.OutOfWorkers = workers.Exhausted()
 	for _, lease := range m.leases {
 		if lease.Err() != nil {
 			r.Others.Lost++

@@ -2,7 +2,6 @@ package bench
 
 import (
 	"fmt"
-	"maps"
 	"math"
 	"slices"
 	"strconv"
@@ -19,11 +18,21 @@ var (
 	latencyAxis = report.Axis{Scale: report.Log, Format: short}
 )
 
-const (
-	interruptedNote = "The benchmark was interrupted, so these results are partial."
-	percentileText  = "The latency at each percentile: 99% of calls were at least as fast as the value at p99. " +
-		"Both axes are logarithmic. A line stops early if there were too few calls to measure its tail."
-)
+const percentileText = "Both axes are logarithmic. A line stops early if there were too few calls to measure its tail."
+
+// lineColors gives each figure a color that no other figure on the same page has. Blue and orange are left
+// for the percentile chart.
+var lineColors = map[string]report.Color{
+	"p50": report.Green, "p99": report.Purple, "locks per second": report.Dark,
+	"memory": report.Sky, "idle process, p50": report.Blue, "lost leases": report.Red,
+}
+
+func colored(lines []report.Line) []report.Line {
+	for i := range lines {
+		lines[i].Color = lineColors[lines[i].Name]
+	}
+	return lines
+}
 
 var nodeNouns = map[testbed.Kind]string{
 	"":               "existing node",
@@ -32,54 +41,59 @@ var nodeNouns = map[testbed.Kind]string{
 	testbed.Embedded: "in-memory node",
 }
 
-// Page presents the result with charts.
+// Page presents the result. It omits the sections that would say nothing about this run.
 func (r *Result) Page() *report.Page {
-	return &report.Page{
-		Title: "Lock latency and throughput",
-		Lead: slices.Concat(
-			[]string{r.headline()},
-			r.describeLoad(report.Count(r.Load.Workers, "worker")),
-			[]string{r.describeServers(r.describeNodes()), r.describeMachine()},
-		),
-		Blocks: []report.Block{
-			{
-				Heading: "Latency",
-				Text:    "How long it took to acquire and to release a lock. Lock latency includes any time spent waiting for another holder.",
-				Table:   r.latencyTable(),
-			},
-			{
-				Heading: "Latency by percentile",
-				Text:    percentileText,
-				Chart:   percentileChart([]report.Line{r.Lock.percentiles("lock"), r.Unlock.percentiles("unlock")}),
-			},
-			{Heading: "Lock latency over time", Text: "The median and the 99th percentile of the time to acquire a lock.", Chart: r.latencyChart()},
-			{Heading: "Throughput over time", Text: "Locks acquired and released per second, by all workers combined.", Chart: r.throughputChart()},
-			{Heading: "Memory over time", Text: "Total memory of the client processes.", Chart: r.memoryChart()},
-			{
-				Heading: "Nodes",
-				Text: "How each node responded to requests, and its response time. A refusal usually means that another client held the key. " +
-					"A failure is an error or a timeout.",
-				Table: r.nodeTable(),
-			},
-		},
-		Warnings: warnIfPartial(r.Interrupted),
-		Footer:   r.notes(),
+	page := &report.Page{
+		Title:    "Lock latency and throughput",
+		Headline: append(bottleneckHeadline(r), r.headline()),
+		Warnings: append(warnIfPartial(r.Interrupted), r.repeatedWarnings()...),
+		Lead:     slices.Concat(r.describeLoad(r.describeWorkers()), []string{r.describeServers(r.describeNodes())}, r.describeFaults()),
+		Footer:   append(r.notes(), r.describeMachine()),
 	}
-}
-
-func warnIfPartial(interrupted bool) []string {
-	if interrupted {
-		return []string{interruptedNote}
+	if r.Locks > 0 {
+		page.Blocks = r.charts()
 	}
-	return nil
+	page.Blocks = append(page.Blocks, report.Block{Heading: "Responses of each node", Table: r.nodeTable()})
+	return page
 }
 
 func (r *Result) headline() string {
-	text := report.Grouped(r.PerSecond) + " locks/s"
+	if r.Locks == 0 {
+		return "No lock succeeded."
+	}
+	rate := report.Grouped(r.PerSecond)
+	if r.PerSecond < 10 {
+		rate = fmt.Sprintf("%.2g", r.PerSecond)
+	}
+	text := fmt.Sprintf("p50 %s, p99 %s at %s locks/s", r.Lock.text(50), r.Lock.text(99), rate)
 	if len(r.RTT) > 0 {
 		text += " with a simulated RTT of " + r.roundTrips()
 	}
 	return text
+}
+
+func (r *Result) charts() []report.Block {
+	var blocks []report.Block
+	if len(r.Faults)+len(r.RestartWaits)+len(r.warnings()) > 0 {
+		blocks = append(blocks, report.Block{Heading: "Throughput over time", Chart: r.throughputChart()})
+	}
+	blocks = append(blocks, report.Block{Heading: "Lock latency over time", Chart: r.latencyChart()}, report.Block{
+		Heading: "Latency by percentile",
+		Text:    "Lock latency includes any time spent waiting for another holder. " + percentileText,
+		Chart:   percentileChart([]report.Line{r.Lock.percentiles("lock"), r.Unlock.percentiles("unlock")}),
+		Table:   r.latencyTable(),
+	})
+	if hasDoubled := func(p Point) bool { return p.Memory > 2*r.Series[0].Memory }; slices.ContainsFunc(r.Series, hasDoubled) {
+		blocks = append(blocks, report.Block{Heading: "Total memory of the client processes", Chart: r.memoryChart()})
+	}
+	return blocks
+}
+
+func (r *Result) describeWorkers() string {
+	if r.Load.OnDemand {
+		return "as many workers as needed"
+	}
+	return report.Count(r.Load.Workers, "worker")
 }
 
 // roundTrips lists the simulated round-trip times.
@@ -165,6 +179,13 @@ func (r *Result) nodeTable() *report.Table {
 			n.Error,
 		}))
 	}
+	if !slices.ContainsFunc(r.Nodes, func(n NodeResult) bool { return n.Error != "" }) {
+		last := len(table.Head) - 1
+		table.Head, table.Tail = table.Head[:last], false
+		for i, row := range table.Rows {
+			table.Rows[i] = row[:last]
+		}
+	}
 	return table
 }
 
@@ -218,7 +239,7 @@ func (r *Result) chart(y report.Axis, names []string, values func(Point) []float
 		About: names[0] + " over time",
 		X:     report.Axis{Name: "time", Max: r.Seconds, Format: seconds},
 		Y:     y,
-		Lines: report.Lines(r.Series, func(p Point) float64 { return p.At }, names, values),
+		Lines: colored(report.Lines(r.Series, func(p Point) float64 { return p.At }, names, values)),
 	}
 	for _, f := range r.Faults {
 		c.Bands = append(c.Bands, report.Band{
@@ -246,40 +267,41 @@ func (r *Result) notes() []string {
 	if r.Load.Keys != "distinct" && r.Locks > 0 {
 		note("%.0f%% of locks were handed off between workers in the same process.", 100*float64(r.Handoffs)/float64(r.Locks))
 		note("On average, a lock needed %.2f rounds of requests to the nodes.", float64(r.Rounds)/float64(r.Locks))
-		if r.Fewest == r.Most {
+		switch {
+		case r.Load.Rate > 0: // The schedule decides which worker locks.
+		case r.Fewest == r.Most:
 			note("Each worker acquired %s.", report.Count(r.Most, "lock"))
-		} else {
+		default:
 			note("Each worker acquired between %s and %s locks.", report.Grouped(r.Fewest), report.Grouped(r.Most))
 		}
 	}
-	notes = append(notes, r.incidents(true)...)
-	return notes
+	if r.Load.OnDemand {
+		note("Bench used %s, and allows %s per process.", report.Count(r.WorkersUsed, "worker"), report.Grouped(r.Load.Workers))
+	}
+	return append(notes, r.incidents()...)
 }
 
-// incidents lists the errors and, if full is set, also the failed requests, the unfinished locks, the faults
-// and the restart waits.
-func (r *Result) incidents(full bool) []string {
-	var all []string
-	for _, text := range slices.Sorted(maps.Keys(r.Errors)) {
-		all = append(all, fmt.Sprintf("%s failed: %s", report.Count(r.Errors[text], "call"), text))
+func (r *Result) describeFaults() []string {
+	if r.Faults == nil {
+		return nil
 	}
-	if !full || r.majorityKilled() {
-		return all
+	return []string{"Faults: " + r.faultNames()}
+}
+
+// faultNames names each injected fault once.
+func (r *Result) faultNames() string {
+	var names []string
+	for _, f := range r.Faults {
+		names = append(names, f.Fault.String())
 	}
-	if common := r.CommonFailure; common.Count > 0 {
-		var failed int64
-		for _, n := range r.Nodes {
-			failed += n.Failed
-		}
-		all = append(all, fmt.Sprintf("%s to the nodes failed. Most common reason (%s): %s", report.Count(failed, "request"), report.Grouped(common.Count), common.Reason))
-	}
-	// The count of latencies is not exact, because it includes calls that began during the warm-up.
-	due := int64(math.Round(r.Load.Rate * r.Seconds))
-	if min(due, r.Lock.count())-r.Locks > max(1, due/100) {
-		all = append(all, fmt.Sprintf("Only %s of the %s locks that were due were completed. Lock latency includes how long the others had waited by the end.",
-			report.Grouped(r.Locks), report.Grouped(due)))
-	} else if r.Unfinished > 0 {
-		all = append(all, fmt.Sprintf("When the run ended, %s had been waiting for more than %v. Lock latency includes that wait.", report.Count(r.Unfinished, "call"), unfinishedAfter))
+	slices.Sort(names)
+	return strings.Join(slices.Compact(names), ", ")
+}
+
+// incidents lists the faults, the requests that failed during such a run, and the restart waits.
+func (r *Result) incidents() (all []string) {
+	if text := r.describeFailures(); text != "" && len(r.Faults) > 0 {
+		all = append(all, text)
 	}
 	for _, f := range r.Faults {
 		all = append(all, fmt.Sprintf("Injected %s from %.2fs to %.2fs", faultText(f), r.secondsAt(f.Started), r.secondsAt(f.Over)))

@@ -20,8 +20,9 @@ import (
 type task struct {
 	Load
 	testbed.Route
-	Process int
-	Prefix  string // shared by all keys of the run
+	Process   int
+	RoundTrip time.Duration // to the farthest node
+	Prefix    string        // shared by all keys of the run
 
 	sleepUntil func(context.Context, time.Time) // nil for Go's timers, which tests in fake time need
 }
@@ -95,6 +96,16 @@ func (t *task) hold(ctx context.Context, locker *redlock.Locker) ([]*redlock.Lea
 	})
 }
 
+// warmup is how long the workers run before the measurement starts. A lock is counted when it is
+// released, so the count reaches its steady rate only after one hold, and up to two round trips each for
+// locking and unlocking.
+func (t *task) warmup() time.Duration {
+	if t.Hold >= t.Duration { // Don't wait for up to an hour. No lock is counted, and the result says why.
+		return 0
+	}
+	return max(min(time.Second, t.Duration/4), 4*t.RoundTrip) + t.Hold
+}
+
 // run generates load beginning at start, and sends a result for each interval after the warm-up.
 func (t *task) run(ctx context.Context, locker *redlock.Locker, m *meter, start time.Time, send func(*Result) error) error {
 	begin := start.Add(t.warmup())
@@ -116,21 +127,21 @@ func (t *task) run(ctx context.Context, locker *redlock.Locker, m *meter, start 
 	return send(m.last(workers))
 }
 
-// spec is this process's part of the load. With a rate, the workers of all processes take turns.
+// spec is this process's part of the load. With a rate, the processes take turns.
 func (t *task) spec(locker *redlock.Locker, m *meter) load.Spec {
 	first := t.Process * t.Workers
-	all := t.Processes * t.Workers
 	spec := load.Spec{
 		Workers:    t.Workers,
 		NewLock:    func(worker int) load.Lock { return t.Keys.newLock(locker, t.Prefix, first+worker) },
+		OnDemand:   t.OnDemand,
 		Hold:       t.Hold,
 		Warmup:     t.warmup(),
 		Record:     m.record,
 		SleepUntil: t.sleepUntil,
 	}
 	if t.Rate > 0 {
-		spec.Due = func(worker, cycle int) time.Duration {
-			locksBefore := cycle*all + first + worker
+		spec.Due = func(cycle int) time.Duration {
+			locksBefore := cycle*t.Processes + t.Process
 			const never = 1e9 // seconds; a tiny rate would overflow a Duration
 			return time.Duration(min(float64(locksBefore)/t.Rate, never) * float64(time.Second))
 		}

@@ -8,7 +8,6 @@ package load
 import (
 	"context"
 	"errors"
-	"sort"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -36,9 +35,13 @@ type Spec struct {
 	HoldUntil func(time.Time)
 	// ThinkTime is how long a worker waits after each cycle.
 	ThinkTime time.Duration
-	// Due returns when a worker's cycle should start, relative to the start of the load. It must not
-	// decrease from one cycle to the next. If Due is nil, each cycle starts when the previous one ends.
-	Due func(worker, cycle int) time.Duration
+	// Due makes the load an open loop, in which each cycle goes to any idle worker. It returns when a cycle
+	// should start, relative to the start of the load, and must not decrease from one cycle to the next. If
+	// Due is nil, each worker starts a cycle when its previous one ends.
+	Due func(cycle int) time.Duration
+	// OnDemand starts a worker only when a cycle is due and none is idle, so that Workers is a limit. It
+	// requires Due.
+	OnDemand bool
 	// Warmup is the first part of the load. Cycles that are due during it are skipped if they have not
 	// started by its end, so that its backlog does not delay later ones.
 	Warmup time.Duration
@@ -54,6 +57,7 @@ type Cycle struct {
 	// Lock is measured from Due, even if the worker was late. A stall therefore shows in every lock that
 	// it delayed.
 	Lock   time.Duration
+	Late   time.Duration // the part of Lock that passed before the call
 	Unlock time.Duration
 	Locked bool
 	// Err is the error from unlocking if Locked is true, and from locking otherwise.
@@ -73,7 +77,12 @@ type Generator struct {
 	cancel  context.CancelFunc
 
 	waiting []atomic.Int64 // when each worker's pending call was due, in Unix nanoseconds, or 0
-	started []atomic.Int64 // how many cycles each worker has started or skipped
+	size    atomic.Int64   // how many workers have been started
+
+	// These fields are used only in an open loop.
+	due       chan time.Time // passes a cycle to an idle worker
+	started   atomic.Int64   // how many cycles have been started or skipped
+	exhausted atomic.Bool
 
 	scheduled  chan struct{} // closed when begin and end are set
 	begin, end time.Time
@@ -87,13 +96,18 @@ func New(ctx context.Context, spec Spec) *Generator {
 		spec.SleepUntil = func(ctx context.Context, t time.Time) { sleep(ctx, time.Until(t)) }
 	}
 	g := &Generator{
-		started:   make([]atomic.Int64, spec.Workers),
+		due:       make(chan time.Time),
 		spec:      spec,
 		waiting:   make([]atomic.Int64, spec.Workers),
 		scheduled: make(chan struct{}),
 	}
 	// Don't use a deadline, because some clients would shorten their TTL to fit it.
 	ctx, g.cancel = context.WithCancel(ctx)
+	if spec.Due != nil {
+		g.startOpenLoop(ctx)
+		return g
+	}
+	g.size.Store(int64(spec.Workers))
 	for worker := range spec.Workers {
 		lock := spec.NewLock(worker)
 		g.workers.Go(func() { g.work(ctx, worker, lock) })
@@ -119,41 +133,8 @@ func (g *Generator) Waiting() []time.Duration {
 	return all
 }
 
-// Backlog reports the cycles that are due but have not started, because their worker is behind. It passes
-// them to add in groups of up to 0.5% of a worker's backlog, with the time since the group's middle cycle
-// was due. Without [Spec.Due] there is no backlog.
-func (g *Generator) Backlog(add func(waited time.Duration, cycles int64)) {
-	if g.spec.Due == nil {
-		return
-	}
-	now := time.Since(g.begin)
-	for worker := range g.started {
-		first := g.skipWarmup(worker, int(g.started[worker].Load()))
-		count := g.firstDue(worker, first, min(now+1, g.end.Sub(g.begin))) - first
-		for done, group := 0, 1+count/200; done < count; done += group {
-			size := min(group, count-done)
-			add(now-g.spec.Due(worker, first+done+size/2), int64(size))
-		}
-	}
-}
-
-// skipWarmup returns the cycle that a worker should run instead of next; see [Spec.Warmup].
-func (g *Generator) skipWarmup(worker, next int) int {
-	if time.Since(g.begin) < g.spec.Warmup {
-		return next
-	}
-	return g.firstDue(worker, next, g.spec.Warmup)
-}
-
-// firstDue returns the first of a worker's cycles, starting with from, that is not due before at.
-func (g *Generator) firstDue(worker, from int, at time.Duration) int {
-	reached := func(n int) bool { return g.spec.Due(worker, from+n) >= at }
-	limit := 1
-	for !reached(limit) {
-		limit *= 2
-	}
-	return from + sort.Search(limit, reached)
-}
+// Workers returns how many workers have been started.
+func (g *Generator) Workers() int { return int(g.size.Load()) }
 
 // Stop cancels the pending calls, and returns when all cycles have been recorded.
 func (g *Generator) Stop() {
@@ -161,36 +142,30 @@ func (g *Generator) Stop() {
 	g.workers.Wait()
 }
 
-// work is the loop of one worker.
+// work runs one worker of a closed loop.
 func (g *Generator) work(ctx context.Context, worker int, lock Lock) {
 	<-g.scheduled
-	due := g.begin
-	sleep(ctx, time.Until(due))
-	for number := 0; ; number++ {
-		if g.spec.Due != nil {
-			number = g.skipWarmup(worker, number)
-			due = g.begin.Add(g.spec.Due(worker, number))
-			g.spec.SleepUntil(ctx, due)
-		}
-		if ctx.Err() != nil || !due.Before(g.end) {
-			return
-		}
-		g.started[worker].Store(int64(number) + 1)
-		cycle := g.cycle(ctx, worker, lock, due)
-		g.spec.Record(cycle)
-		if !cycle.Locked {
-			sleep(ctx, errorPause)
-		}
-		sleep(ctx, g.spec.ThinkTime)
-		due = time.Now()
+	sleep(ctx, time.Until(g.begin))
+	for due := g.begin; ctx.Err() == nil && due.Before(g.end); due = time.Now() {
+		g.finish(ctx, g.cycle(ctx, worker, lock, due))
 	}
+}
+
+// finish records a cycle, and waits until its worker may start another.
+func (g *Generator) finish(ctx context.Context, c Cycle) {
+	g.spec.Record(c)
+	if !c.Locked {
+		sleep(ctx, errorPause)
+	}
+	sleep(ctx, g.spec.ThinkTime)
 }
 
 func (g *Generator) cycle(ctx context.Context, worker int, lock Lock, due time.Time) Cycle {
 	g.waiting[worker].Store(due.UnixNano())
+	late := time.Since(due)
 	lease, err := lock(ctx)
 	now := time.Now()
-	c := Cycle{Worker: worker, Due: due, Ended: now, Lock: now.Sub(due), Err: err}
+	c := Cycle{Worker: worker, Due: due, Ended: now, Lock: now.Sub(due), Late: late, Err: err}
 	c.Abandoned = err != nil && ctx.Err() != nil
 	if !c.Abandoned { // otherwise Waiting keeps counting the call
 		g.waiting[worker].Store(0)

@@ -6,6 +6,7 @@ import (
 	"go/build"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -53,7 +54,7 @@ func TestCycles(t *testing.T) {
 // A late worker measures latency from the time its cycle was due.
 func TestLateWorker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		due := func(_, cycle int) time.Duration { return time.Duration(cycle) * 250 * time.Millisecond }
+		due := func(cycle int) time.Duration { return time.Duration(cycle) * 250 * time.Millisecond }
 		cycles, _ := run(t, Spec{Due: due}, func(context.Context) (Lease, error) {
 			time.Sleep(300 * time.Millisecond)
 			return slowLease(0), nil
@@ -71,17 +72,21 @@ func TestLateWorker(t *testing.T) {
 // Holds and due times both use SleepUntil.
 func TestSleepUntil(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
+		var mu sync.Mutex // guards slept
 		var slept []int64
 		began := time.Now()
 		run(t, Spec{
 			Hold: time.Millisecond,
-			Due:  func(_, cycle int) time.Duration { return time.Duration(cycle) * 500 * time.Millisecond },
+			Due:  func(cycle int) time.Duration { return time.Duration(cycle) * 500 * time.Millisecond },
 			SleepUntil: func(_ context.Context, until time.Time) {
+				mu.Lock()
 				slept = append(slept, until.Sub(began).Milliseconds())
+				mu.Unlock()
 				time.Sleep(time.Until(until))
 			},
 		}, func(context.Context) (Lease, error) { return slowLease(0), nil })
-		if want := []int64{0, 1, 500, 501, 1000}; !slices.Equal(slept, want) {
+		slices.Sort(slept)
+		if want := []int64{1, 500, 501, 1000}; !slices.Equal(slept, want) {
 			t.Errorf("slept until %v ms, want %v", slept, want)
 		}
 	})

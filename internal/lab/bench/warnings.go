@@ -1,0 +1,154 @@
+package bench
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/lab/report"
+)
+
+// This file decides what is alarming about a run: anything that its p50, p99 and rate would hide or
+// misrepresent.
+
+const interruptedNote = "The benchmark was interrupted, so these results are partial."
+
+func warnIfPartial(interrupted bool) []string {
+	if interrupted {
+		return []string{interruptedNote}
+	}
+	return nil
+}
+
+// warnings returns the most important warning first.
+func (r *Result) warnings() []string {
+	if r.majorityKilled() {
+		return []string{fmt.Sprintf("No lock can be acquired with %d of %s down.", r.killed, report.Count(r.NodeCount, "node"))}
+	}
+	all := []string{r.describeStall(), r.describeLateness(), r.describeShortfall()}
+	if r.Others.Lost > 0 {
+		all = append(all, fmt.Sprintf("Lost %d of %d long-lived leases.", r.Others.Lost, r.Others.Leases))
+	}
+	for _, text := range slices.Sorted(maps.Keys(r.Errors)) {
+		all = append(all, fmt.Sprintf("%s failed: %s", report.Count(r.Errors[text], "call"), text))
+	}
+	if !r.expectsFailures() {
+		all = append(all, r.describeFailures())
+	}
+	for _, f := range r.missed {
+		all = append(all, fmt.Sprintf("The fault %s was not injected.", f))
+	}
+	return slices.DeleteFunc(all, func(text string) bool { return text == "" })
+}
+
+// describeStall reports the longest time without a lock, unless the load explains it. Without a rate, an
+// outage delays only one lock per worker, so it need not affect p99.
+func (r *Result) describeStall() string {
+	var current, longest time.Duration
+	for _, p := range r.Series {
+		if current += r.Load.interval(); p.PerSecond > 0 {
+			current = 0
+		}
+		longest = max(longest, current)
+	}
+	usual := r.Load.Hold.Seconds() + 2*r.roundTripSeconds()
+	if r.Load.Rate > 0 {
+		usual = max(usual, 1/r.Load.Rate)
+	}
+	if r.Locks == 0 || longest.Seconds() < max(0.5, 2*usual) {
+		return ""
+	}
+	return "Locking stopped for " + report.Short(longest) + "."
+}
+
+// roundTripSeconds estimates the round trip to a majority from the fastest release, which never waits for
+// another holder.
+func (r *Result) roundTripSeconds() float64 { return r.Unlock.at(0) / 1000 }
+
+// lateShare returns the fraction of the locks that bench itself delayed.
+func (r *Result) lateShare() float64 { return float64(r.Late) / float64(max(1, r.Lock.count())) }
+
+// isBottleneck reports whether the latency says more about bench than about the nodes. That is not the case
+// if an outage is what kept the workers busy.
+func (r *Result) isBottleneck() bool {
+	return r.Locks > 0 && r.lateShare() > 0.25 && r.describeStall() == ""
+}
+
+// describeLateness reports if bench delayed enough locks to affect p99.
+func (r *Result) describeLateness() string {
+	if r.lateShare() <= 0.01 || r.Locks == 0 {
+		return ""
+	}
+	cause, fix := "it was short of CPU time", "Lower --rate, or use an idle machine."
+	if r.OutOfWorkers {
+		cause, fix = "it ran out of workers", "Raise or omit --workers."
+		if r.Load.OnDemand {
+			cause = "it reached its limit of " + report.Count(r.Load.Workers, "worker")
+			fix = "Lower --rate or, if the nodes and keys can sustain it, raise --processes or --workers."
+		}
+	}
+	return fmt.Sprintf("Bench started %.0f%% of the locks late because %s, and their latency includes that delay. %s", 100*r.lateShare(), cause, fix)
+}
+
+// describeShortfall reports the locks that were overdue at the end.
+func (r *Result) describeShortfall() string {
+	due := math.Round(r.Load.Rate * r.Seconds)
+	// Distant nodes reply in batches, and the end of the run can fall just before one.
+	tolerance := max(1, due/100, 2*r.Load.Rate*r.roundTripSeconds())
+	switch {
+	case due-float64(r.Locks) > tolerance:
+		return fmt.Sprintf("Only %s of the %s locks that were due were completed, so the true latency may be higher.", report.Grouped(r.Locks), report.Grouped(due))
+	case r.Unfinished > 0:
+		return fmt.Sprintf("When the run ended, %s had been waiting for more than %v, so the true latency may be higher.", report.Count(r.Unfinished, "call"), unfinishedAfter)
+	}
+	return ""
+}
+
+// expectsFailures reports whether bench itself disrupted a node.
+func (r *Result) expectsFailures() bool { return len(r.Faults) > 0 || r.killed > 0 }
+
+func (r *Result) describeFailures() string {
+	var failed int64
+	for _, n := range r.Nodes {
+		failed += n.Failed
+	}
+	if failed == 0 {
+		return ""
+	}
+	return fmt.Sprintf("%s to the nodes failed. Most common reason (%s): %s", report.Count(failed, "request"), report.Grouped(r.CommonFailure.Count), r.CommonFailure.Reason)
+}
+
+// repeatedWarnings returns the warnings of the runs that r stands for. To keep the list short, it quotes
+// only the run with the most, and says how many runs had any.
+func (r *Result) repeatedWarnings() []string {
+	worst, affected := r.warnings(), 0
+	for _, run := range r.runs() {
+		own := run.warnings()
+		if len(own) > len(worst) {
+			worst = own
+		}
+		affected += min(1, len(own))
+	}
+	if 0 < affected && affected < len(r.runs()) {
+		worst[0] += fmt.Sprintf(" (%d of %d runs had warnings.)", affected, len(r.runs()))
+	}
+	return worst
+}
+
+// bottleneckHeadline returns the line that precedes the figures if they describe bench in any of the runs.
+func bottleneckHeadline(runs ...*Result) []string {
+	if slices.ContainsFunc(runs, (*Result).isBottleneck) {
+		return []string{"Bench itself could not keep up with --rate, so this is not the nodes' latency."}
+	}
+	return nil
+}
+
+// labeled prefixes each text with the name of its run.
+func labeled(name string, texts []string) (all []string) {
+	for _, text := range texts {
+		all = append(all, name+": "+text)
+	}
+	return all
+}

@@ -11,7 +11,9 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/inspect/failover"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -22,6 +24,12 @@ type realGroup struct {
 	servers []*testbed.Server // the master comes first
 	bed     *testbed.Bed
 	group   access.Group
+}
+
+// startSlowGroup is startRealGroup for a test that waits for Sentinel's timers.
+func startSlowGroup(t *testing.T) realGroup {
+	testutil.Slow(t)
+	return startRealGroup(t)
 }
 
 func startRealGroup(t *testing.T, args ...string) realGroup {
@@ -111,6 +119,41 @@ func (g realGroup) failOver() (master, other *testbed.Server) {
 	return master, other
 }
 
+func (g realGroup) ready(server *testbed.Server) Server {
+	return g.CheckServer(g.Context(), g.Status(g.Context()), g.group.Server(server.Addr()), []access.Group{g.group})
+}
+
+// Doctor, status and failover name the same flaw, and failover changes nothing.
+func TestCommandsAgree(t *testing.T) {
+	g := startRealGroup(t)
+	master, replica := g.servers[:1], g.servers[2:]
+	g.await("Ready:true", func() any { return g.ready(master[0]) })
+	for _, c := range []struct {
+		on               []*testbed.Server
+		command          []any
+		harm, undo, want string
+	}{
+		{replica, []any{"ACL", "SETUSER", "replica"}, "off", "on", "is disabled"},
+		{replica, []any{"ACL", "SETUSER", "replica"}, "-psync", "+psync", "lacks +psync"},
+		{master, []any{"CONFIG", "SET", "masteruser"}, "nobody", "replica", "does not exist"},
+		{replica, []any{"ACL", "SETUSER", "sentinel"}, "-exec", "+exec", "lacks +exec"},
+		{replica, []any{"CONFIG", "SET", "replica-read-only"}, "no", "yes", "writable replica"},
+		{g.servers, []any{"CONFIG", "SET", "replica-priority"}, "0", "100", "replica-priority 0"},
+	} {
+		g.send(c.on, append(c.command, c.harm)...)
+		g.awaitStop(master[0], c.want, true)
+		state := g.ready(master[0])
+		r, err := failover.Run(t.Context(), failover.Config{Group: g.group})
+		if !state.Misconfigured || fmt.Sprint(err) != "nothing was changed: "+state.Error || r != (failover.Result{}) {
+			t.Fatalf("%s: status returned %+v, and failover %+v and %v", c.want, state, r, err)
+		}
+		if found := g.doctor().([]Finding); !slices.ContainsFunc(found, func(f Finding) bool { return f.BlocksFailover && f.Text+": "+f.Do == state.Error }) {
+			t.Errorf("%s: doctor found %+v", c.want, found)
+		}
+		g.send(c.on, append(c.command, c.undo)...)
+	}
+}
+
 // A setting that keeps the Sentinels from becoming ready is named by both status and doctor.
 func TestSettingsThatWaitingCannotFix(t *testing.T) {
 	for want, c := range map[string]struct{ harm, undo []any }{
@@ -118,7 +161,7 @@ func TestSettingsThatWaitingCannotFix(t *testing.T) {
 		"lacks &__sentinel__:hello": {[]any{"ACL", "SETUSER", "sentinel", "resetchannels"}, []any{"ACL", "SETUSER", "sentinel", "&*"}},
 	} {
 		t.Run(want, func(t *testing.T) {
-			g := startRealGroup(t)
+			g := startSlowGroup(t)
 			g.send(g.servers, c.harm...)
 			g.awaitStop(g.servers[0], want, true)
 			g.awaitStop(g.servers[1], want, true)
@@ -133,7 +176,7 @@ func TestSettingsThatWaitingCannotFix(t *testing.T) {
 
 // Waiting can help if the only replica that Sentinel may promote is down.
 func TestPromotableReplicaIsDown(t *testing.T) {
-	g := startRealGroup(t)
+	g := startSlowGroup(t)
 	g.send(g.servers[1:2], "CONFIG", "SET", "replica-priority", 0)
 	if err := g.servers[2].Kill(t.Context()); err != nil {
 		t.Fatal(err)
@@ -142,15 +185,14 @@ func TestPromotableReplicaIsDown(t *testing.T) {
 	for i := range g.bed.Sentinels() {
 		g.await("s_down", func() any { return survey().Views[i].Replicas })
 	}
-	servers := g.readServers(t.Context(), survey(), g.Status(t.Context()).Nodes[0])
-	if flaw := survey().findObstacle(servers, 1); flaw != nil {
+	if flaw := survey().Obstacle(1); flaw != nil {
 		t.Errorf("got %v", flaw)
 	}
 }
 
 // After a failover to a server that rejects all replicas, no server can be stopped.
 func TestNewMasterRejectsReplicas(t *testing.T) {
-	g := startRealGroup(t)
+	g := startSlowGroup(t)
 	g.send(g.servers[1:], "ACL", "SETUSER", "replica", "-psync")
 	g.await("lacks +psync there Why:if ", g.doctor)
 	master, other := g.failOver()
@@ -161,7 +203,7 @@ func TestNewMasterRejectsReplicas(t *testing.T) {
 
 // Even if the cause cannot be read, the old master must keep running, and doctor lists the likely causes.
 func TestNewMasterRejectsReplicasForAnUnknownReason(t *testing.T) {
-	g := startRealGroup(t)
+	g := startSlowGroup(t)
 	g.send(g.servers[1:], "ACL", "SETUSER", "replica", "-psync")
 	g.send(g.servers, "ACL", "SETUSER", "admin", "-acl")
 	g.failOver()
@@ -171,16 +213,21 @@ func TestNewMasterRejectsReplicasForAnUnknownReason(t *testing.T) {
 
 // Replicas with a wrong password can be restarted to correct it, even if no other replica is left.
 func TestReplicasWithAWrongPasswordCanStop(t *testing.T) {
-	g := startRealGroup(t)
+	g := startSlowGroup(t)
 	g.send(g.servers[1:], "CONFIG", "SET", "masterauth", "wrong")
 	g.send(g.servers[:1], "CLIENT", "KILL", "TYPE", "replica")
 	g.await("differs from masterauth Why:a replica that is rejected", g.doctor)
 	g.awaitStop(g.servers[1], "Ready:true", false)
+	g.awaitStop(g.servers[0], "differs from masterauth", true)
+	g.await("Misconfigured:true", func() any { return g.ready(g.servers[1]) })
+	if r, err := failover.Run(t.Context(), failover.Config{Group: g.group}); r.Retry || !isMisconfigured(err) {
+		t.Errorf("got %+v and %v", r, err)
+	}
 }
 
 // Doctor does not blame the address if the Sentinels report a replica as the master.
 func TestAdviceWithoutAMaster(t *testing.T) {
-	g := startRealGroup(t)
+	g := startSlowGroup(t)
 	g.send(g.servers[:1], "REPLICAOF", "127.0.0.1", 0)
 	if got := fmt.Sprint(g.doctor()); !strings.Contains(got, "REPLICAOF NO ONE") || strings.Contains(got, "address") {
 		t.Errorf("got %s", got)

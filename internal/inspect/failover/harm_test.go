@@ -221,7 +221,7 @@ func TestNewMasterDiesAndReturns(t *testing.T) {
 				}
 			})
 			if t.Logf("%+v; %v", r, err); !w.dead[c.next] {
-				t.Skipf("this machine has stalled: %v", err)
+				t.Fatalf("the failover did not reach that step: %v", err)
 			}
 			if err == nil || r.Master == c.next.Addr() {
 				t.Errorf("got %+v and %v, although the new master is dead", r, err)

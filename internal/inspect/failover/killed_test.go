@@ -96,9 +96,7 @@ func (w *world) killCommandAt(at Step) {
 	reached, _ := bufio.NewReader(output).ReadString('\n')
 	_ = command.Process.Kill()
 	_ = command.Wait()
-	if strings.Contains(reached, "bytes behind") {
-		w.Skip("this machine has stalled:", reached)
-	} else if reached != string(at)+"\n" {
+	if reached != string(at)+"\n" {
 		w.Fatal("the failover did not reach that step:", reached)
 	}
 }

@@ -68,3 +68,21 @@ func (f *failover) resumeWrites(ctx context.Context) {
 	_ = f.old.client.Do(ctx, "CLIENT", "UNPAUSE").Err() // The pause expires anyway.
 	f.recordPause()
 }
+
+// awaitRecovery waits until the Sentinels could replace the restored master, which a stop hook is about to
+// stop. A Sentinel that was reset learns the replicas only from that master. It returns failure, with a warning
+// if the Sentinels have not recovered.
+func (f *failover) awaitRecovery(ctx context.Context, failure error) error {
+	f.say(Notice, "writes have resumed on %s; waiting for the Sentinels to recover", f.old.addr)
+	// A Sentinel needs a second refresh if its first one came while the replicas were reconnecting.
+	if err := poll(ctx, time.Now().Add(2*patience), slowly, func() error {
+		steady := context.WithoutCancel(ctx) // An interrupt must not be reported as a Sentinel's failure.
+		if err := cmp.Or(f.old.checkMaster(steady), f.checkSentinels(steady)); err != nil {
+			return err
+		}
+		return f.survey.CheckRecovered()
+	}); err != nil {
+		return fmt.Errorf("%w; keep it running until redlock status --ready succeeds, because the group cannot fail over yet: %v", failure, err)
+	}
+	return failure
+}

@@ -20,7 +20,7 @@ func (w *world) setSentinelUser(rule string) {
 // If Sentinel cannot promote a replica for a reason that the checks missed, the command asks only one
 // more Sentinel. It restores the master without a restart wait, and a failover works after the fix.
 func TestFailedPromotionIsFree(t *testing.T) {
-	w := newWorld(t, redlock.Config{Replicas: 2}, serverArgs()...)
+	w := requiredWorld(t, redlock.Config{Replicas: 2}, serverArgs()...)
 	old := w.bed.Servers()[0]
 	u := w.startUsers(20, 100*time.Millisecond)
 	steps := map[Step]int{}
@@ -29,9 +29,13 @@ func TestFailedPromotionIsFree(t *testing.T) {
 			w.setSentinelUser("-slaveof")
 		}
 	})
-	w.skipIfStalled(r, err)
 	wantError(t, "the failover", err, "did not promote a replica: either Sentinel's user lacks a permission")
 	wantError(t, "the failover", err, old.Addr()+" is the master again and is granting locks")
+	for _, v := range w.views() {
+		if len(v.Candidates()) == 0 || len(v.Peers) != 2 {
+			t.Errorf("the Sentinel at %s could not replace the master: it knows the replicas %v and %d peers", v.Addr, v.Replicas, len(v.Peers))
+		}
+	}
 	if steps[Stopped] != 1 || steps[Asked] != 2 {
 		t.Errorf("got %d demotions and %d requests, want 1 and 2", steps[Stopped], steps[Asked])
 	}
@@ -45,8 +49,23 @@ func TestFailedPromotionIsFree(t *testing.T) {
 
 	w.setSentinelUser("+slaveof")
 	r, err = w.run(t.Context(), func(Step) {})
-	if w.skipIfStalled(r, err); err != nil || r.Replaced != old.Addr() {
+	if err != nil || r.Replaced != old.Addr() {
 		t.Errorf("after the fix, got %+v and %v", r, err)
+	}
+}
+
+// Servers without CONFIG fail over for free if the Sentinels send a substitute.
+func TestSentinelsRenameConfigToPing(t *testing.T) {
+	w := requiredWorld(t, redlock.Config{Replicas: 2}, "--rename-command", "CONFIG", "")
+	for _, s := range w.bed.Sentinels() {
+		w.command(s, "SENTINEL", "SET", w.group.Name, "rename-command", "CONFIG", "PING")
+	}
+	u := w.startUsers(20, 100*time.Millisecond)
+	if r, err := w.run(t.Context(), func(Step) {}); err != nil || !r.Proved {
+		t.Fatalf("got %+v and %v", r, err)
+	}
+	if f, lostWrites := u.takeFigures(); f.leasesLost+f.ranTwice+lostWrites > 0 {
+		t.Errorf("%v, and lost %d writes", f, lostWrites)
 	}
 }
 
@@ -57,7 +76,6 @@ func TestOneSentinelCannotPromote(t *testing.T) {
 	w.command(c.leader, "SENTINEL", "SET", w.group.Name, "rename-command", "CONFIG", "FORMER-CONFIG")
 	u := w.startUsers(20, 100*time.Millisecond)
 	r, err := w.run(t.Context(), func(Step) {})
-	w.skipIfStalled(r, err)
 	if err != nil || !r.Proved || r.Replaced != c.old.Addr() {
 		t.Fatalf("got %+v and %v", r, err)
 	}

@@ -39,7 +39,7 @@ func TestChosenReplicaResumes(t *testing.T) {
 		}
 	})
 	if t.Logf("%+v; %v", r, err); chosen < 2 {
-		t.Skip("this machine has stalled: the replica was promoted before it hung")
+		t.Fatal("the replica was promoted before it hung")
 	}
 	w.eventually("there is one master", w.checkOneMaster)
 	wantWrites()
@@ -61,7 +61,6 @@ func TestLeaderBecomesUnreachable(t *testing.T) {
 	r, err := Run(t.Context(), Config{Group: group, Progress: func(_ Step, text string) { t.Log(text) }})
 	t.Logf("%+v; %v", r, err)
 	if requests.Load() == 0 {
-		w.skipIfStalled(r, err)
 		t.Fatal("no Sentinel was asked")
 	}
 	time.Sleep(time.Second)

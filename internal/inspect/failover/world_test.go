@@ -19,6 +19,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/inherited"
 	"github.com/quorumlock/quorumlock/internal/inspect/sentinel"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -55,8 +56,16 @@ type world struct {
 	dead  map[*testbed.Server]bool
 }
 
-// newWorld starts the servers. args are for redis-server.
+// newWorld starts the servers for a slow test. args are for redis-server.
 func newWorld(t *testing.T, cfg redlock.Config, args ...string) *world {
+	if !*everyStep && !*experiment && *harm+*failovers == 0 { // These flags ask for slow tests.
+		testutil.Slow(t)
+	}
+	return requiredWorld(t, cfg, args...)
+}
+
+// requiredWorld is newWorld for the few tests that run on every change.
+func requiredWorld(t *testing.T, cfg redlock.Config, args ...string) *world {
 	if testing.Short() {
 		t.Skip("it waits for real Sentinels")
 	}

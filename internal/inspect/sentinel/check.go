@@ -102,6 +102,17 @@ func (s Survey) CheckElection(spare int) error {
 	return nil
 }
 
+// CheckRecovered returns an error unless the Sentinels could replace the master on their own. After SENTINEL
+// RESET, a Sentinel knows no peers for up to 2 s, and no replicas for up to 10 s.
+func (s Survey) CheckRecovered() error {
+	for _, v := range s.Views {
+		if 1+len(v.Peers) < len(s.Views) {
+			return fmt.Errorf("the Sentinel at %s has not rediscovered the other Sentinels", v.Addr)
+		}
+	}
+	return s.CheckElection(0)
+}
+
 func (v View) missingAdvice() string {
 	return fmt.Sprintf("start the missing Sentinels; if they were removed permanently, run SENTINEL RESET %s on each Sentinel, 30s apart", v.Master["name"])
 }

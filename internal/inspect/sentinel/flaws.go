@@ -1,0 +1,269 @@
+package sentinel
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// This file finds the flaws in a snapshot. It does no I/O.
+
+// HelloChannel is the channel on which each Sentinel announces itself to its servers every 2 s.
+const HelloChannel = "__sentinel__:hello"
+
+// These are the commands that a failover depends on.
+var (
+	// Sentinel promotes a replica with one transaction and discards the replies, so it never reports a
+	// command that was rejected. It learns the outcome from INFO.
+	promotion   = []string{"multi", "slaveof", "config|rewrite", "client|kill", "exec", "info"}
+	demotion    = []string{"multi", "replicaof", "client|pause", "exec"} // sent by redlock failover
+	replication = []string{"psync", "replconf"}
+	monitoring  = []string{"ping", "info", "subscribe", "publish"}
+)
+
+const (
+	grantIt = "grant the permission with ACL SETUSER, and update redis.conf"
+	useACL  = "remove the rename-command line, and restrict the command with ACL rules instead"
+)
+
+// A Flaw is a setting that gets in the way of a failover. Waiting does not fix it.
+type Flaw struct {
+	Check          string // the name under which doctor reports it
+	Text, Why, Fix string
+	Effect         Effect
+	Successor      *Server // the server whose promotion would go wrong, if any
+}
+
+func (f *Flaw) Error() string { return f.Text + ": " + f.Fix }
+
+// Effect is what a flaw prevents as the group stands now.
+type Effect int
+
+// The effects, in ascending order of severity.
+const (
+	Warns         Effect = iota // nothing for certain
+	Sidelines                   // the use of one replica
+	BlocksPlanned               // redlock failover, but not Sentinel's own
+	Blocks                      // any reliable failover
+)
+
+// Blocker returns the first flaw that has at least the given effect, or nil.
+func (g Snapshot) Blocker(least Effect) error {
+	for _, f := range g.Flaws() {
+		if f.Effect >= least {
+			return f
+		}
+	}
+	return nil
+}
+
+// Obstacle returns a flaw that keeps the group from ever having that many usable replicas, or nil.
+func (g Snapshot) Obstacle(replicas int) error {
+	var obstacle error
+	usable := len(g.Servers) - 1
+	for _, f := range g.Flaws() {
+		if f.Effect == Blocks && f.Successor == nil {
+			return f
+		} else if f.Effect == Sidelines {
+			obstacle, usable = f, usable-1
+		}
+	}
+	if usable >= replicas {
+		return nil
+	}
+	return obstacle
+}
+
+// Flaws returns all flaws of the group.
+func (g Snapshot) Flaws() (all []*Flaw) {
+	// add lists f, unless it is nil. It has its effect only if it applies to the current roles.
+	add := func(f *Flaw, check string, effect Effect, applies bool, why string) {
+		if f == nil {
+			return
+		}
+		if f.Check, f.Why = check, why; applies && g.Servers[0].isMaster() {
+			f.Effect = effect
+		}
+		all = append(all, f)
+	}
+	const noFailover, refused = "the Sentinels may be unable to replace a master that fails", "redlock failover refuses to replace the master"
+	add(g.checkPriorities(), "sentinel", Blocks, true, noFailover)
+	for i, s := range g.Servers {
+		if i == 0 {
+			isCutOff := slices.ContainsFunc(g.Views, func(v View) bool { return !v.Master.Reachable() })
+			add(s.checkMonitoring(), "sentinel", Blocks, isCutOff, noFailover)
+		} else {
+			add(s.checkMonitoring(), "sentinel", Sidelines, s.Connected, noFailover)
+			add(s.checkReplication(g.Servers[0]), "replication", Sidelines, !s.Connected, "a replica that is rejected cannot confirm writes, and waiting does not help")
+			add(s.checkCopy(), "replication", BlocksPlanned, s.Connected, refused)
+		}
+		add(s.checkPromotion(), "promotion", Blocks, g.isPreferred(s), "Sentinel ignores the server's errors, so it cannot replace a failed master with this server and does not say why")
+		add(s.checkRenamed(), "promotion", Warns, true, "without one, a promotion fails silently; Sentinel does not reveal which names it knows, so this warning remains even if sentinel.conf is correct")
+		add(s.checkDemotion(), "promotion", BlocksPlanned, s.Connected, refused)
+		add(s.checkStaleData(), "promotion", BlocksPlanned, i == 0, "redlock failover refuses to replace this server when it is the master")
+		for _, other := range g.Servers {
+			if f := other.checkReplication(s); f != nil && i > 0 && other != s && other.Connected && !s.isExcluded() {
+				f.Successor = s
+				add(f, "replication", Blocks, g.isPreferred(s), "if "+s.Addr+" is promoted, it has a restart wait, and may have too few replicas to grant locks")
+			}
+		}
+	}
+	return all
+}
+
+func (s *Server) isMaster() bool { return s.Info["role"] == "master" }
+
+// isExcluded reports whether the server is a replica with priority 0, which Sentinel never promotes.
+func (s *Server) isExcluded() bool { return s.Info["slave_priority"] == "0" }
+
+// isPreferred reports whether Sentinel may choose replica, judging by the replicas' current priorities. It
+// breaks a tie by the offsets that it last saw, which cannot be predicted.
+func (g Snapshot) isPreferred(replica *Server) bool {
+	priority := func(s *Server) int64 { return s.Info.Number("slave_priority") }
+	outranks := func(s *Server) bool { return s.Connected && 0 < priority(s) && priority(s) < priority(replica) }
+	return replica.Connected && priority(replica) > 0 && !slices.ContainsFunc(g.Servers, outranks)
+}
+
+// checkPriorities returns a flaw if Sentinel may promote no replica, not even one that is down and may return.
+func (g Snapshot) checkPriorities() *Flaw {
+	for _, v := range g.Views {
+		for _, r := range v.Replicas {
+			if !r.Reachable() && g.Find(r["runid"]) == nil && r["slave-priority"] != "0" {
+				return nil
+			}
+		}
+	}
+	if len(g.Servers) < 2 || slices.ContainsFunc(g.Servers[1:], func(s *Server) bool { return !s.isExcluded() }) {
+		return nil
+	}
+	return &Flaw{Text: "every replica has replica-priority 0, so Sentinel cannot promote any", Fix: "raise the priority of one with CONFIG SET, and update redis.conf"}
+}
+
+// checkMonitoring returns a flaw if a Sentinel is not allowed to monitor the server.
+func (s *Server) checkMonitoring() *Flaw {
+	for _, name := range s.sentinels {
+		u := s.users[name]
+		lacks := s.lacks(u, monitoring...)
+		if !slices.ContainsFunc(u.selectors, selector.allowsHello) {
+			lacks = strings.TrimSpace(lacks + " &" + HelloChannel)
+		}
+		if u.flags != nil && lacks != "" {
+			return &Flaw{Text: fmt.Sprintf("Sentinel cannot monitor %s, because the user %q lacks %s there", s.Addr, name, lacks), Fix: grantIt}
+		}
+	}
+	return nil
+}
+
+// checkPromotion returns a flaw if a Sentinel is not allowed to promote the server.
+func (s *Server) checkPromotion() *Flaw {
+	for _, name := range s.sentinels {
+		u, needed := s.users[name], promotion
+		if s.lacks(u, "multi") != "" { // There is no transaction then, and SLAVEOF takes effect on its own.
+			needed = []string{"slaveof", "info"}
+		}
+		if lacks := s.lacks(u, needed...); u.flags != nil && lacks != "" {
+			return &Flaw{Text: fmt.Sprintf("Sentinel cannot promote %s, because the user %q lacks %s there", s.Addr, name, lacks), Fix: grantIt, Successor: s}
+		}
+	}
+	return nil
+}
+
+// checkRenamed returns a flaw if the server is missing a command of the promotion. That may still work, even
+// if the command is disabled: Sentinel can be told to send PING for CONFIG, or REPLICAOF for SLAVEOF.
+func (s *Server) checkRenamed() *Flaw {
+	if missing := s.missing(promotion[1:]); missing != "" {
+		return &Flaw{
+			Text: fmt.Sprintf("%s has renamed or disabled %s, so Sentinel can promote it only with a substitute", s.Addr, missing),
+			Fix:  "check that every sentinel.conf has a matching sentinel rename-command line, or " + useACL,
+		}
+	}
+	return nil
+}
+
+const otherwise = "; until then, use SENTINEL FAILOVER, which causes a restart wait"
+
+// checkDemotion returns a flaw if the server is missing a command that redlock failover sends.
+func (s *Server) checkDemotion() *Flaw {
+	if missing := s.missing(demotion); missing != "" {
+		return &Flaw{Text: fmt.Sprintf("redlock failover needs %s, which %s has renamed or disabled", missing, s.Addr), Fix: useACL + otherwise}
+	}
+	return nil
+}
+
+// missing lists the commands that the server does not know by their usual names.
+func (s *Server) missing(commands []string) string {
+	var names []string
+	for _, command := range commands {
+		if s.categories != nil && s.categories[parent(command)] == nil {
+			names = append(names, strings.ToUpper(parent(command)))
+		}
+	}
+	return strings.Join(names, " and ")
+}
+
+// checkStaleData returns a flaw if a demotion would force a full sync. Redis 6.2 disconnects its replicas when
+// it is demoted. If it then rejects their PSYNC with MASTERDOWN, they discard their replication state.
+func (s *Server) checkStaleData() *Flaw {
+	if strings.HasPrefix(s.Info["redis_version"], "6.") && s.Config["replica-serve-stale-data"] == "no" {
+		return &Flaw{
+			Text: s.Addr + " runs Redis 6.2 with replica-serve-stale-data no, so demoting it would force a full sync and a restart wait",
+			Fix:  "run CONFIG SET replica-serve-stale-data yes on it for the failover, or upgrade to Redis 7" + otherwise,
+		}
+	}
+	return nil
+}
+
+// checkCopy returns a flaw if a replica's data may differ from its master's. Normally only masters evict, and
+// a replica's counter dates from when it was a master.
+func (s *Server) checkCopy() *Flaw {
+	switch {
+	case s.Info["slave_read_only"] == "0":
+		return &Flaw{Text: s.Addr + " is a writable replica, so its data may differ from the master's", Fix: "set replica-read-only yes"}
+	case s.Info.Number("evicted_keys") > 0 && s.Config["replica-ignore-maxmemory"] == "no":
+		return &Flaw{Text: "the replica " + s.Addr + " evicts keys, so it may be missing locks", Fix: "set replica-ignore-maxmemory yes and restart it without its data"}
+	}
+	return nil
+}
+
+// checkReplication returns a flaw if master would reject the server as its replica. A link that is up proves
+// nothing, because the server may have connected with other credentials or to another master.
+func (s *Server) checkReplication(master *Server) *Flaw {
+	byCertificate := cmp.Or(master.Config["tls-auth-clients-user"], "off") != "off"
+	if s.login == nil || byCertificate && s.login.hash == "" {
+		return nil
+	}
+	name := s.login.user()
+	u, isKnown := master.users[name]
+	switch why, lacks := u.rejects(*s.login), master.lacks(u, replication...); {
+	case isKnown && why != "":
+		return &Flaw{
+			Text: fmt.Sprintf("%s cannot replicate from %s, where the user %q %s", s.Addr, master.Addr, name, why),
+			Fix:  fmt.Sprintf("correct masteruser and masterauth on %s with CONFIG SET, or the user on %s with ACL SETUSER, and update redis.conf", s.Addr, master.Addr),
+		}
+	case isKnown && lacks != "":
+		return &Flaw{Text: fmt.Sprintf("the other servers cannot replicate from %s, because the user %q lacks %s there", master.Addr, name, lacks), Fix: grantIt}
+	}
+	return nil
+}
+
+// IsUnlinked reports whether s is a replica that is neither in sync nor syncing, and no flaw explains why.
+func (g Snapshot) IsUnlinked(s *Server) bool {
+	isDown := s.Info["master_link_status"] == "down" && s.Info["master_sync_in_progress"] == "0"
+	return isDown && g.Servers[0].isMaster() && s.checkReplication(g.Servers[0]) == nil
+}
+
+// CheckStranded returns an error if restarting an unlinked server is not the remedy. It is for an ordinary
+// replica with a wrong password, because that is how an operator rolls back its configuration. It is not for
+// a replaced master, whose failover is incomplete, or if a permission is missing on the master.
+func (g Snapshot) CheckStranded(s *Server) error {
+	hadReplicas := s.Info["sync_full"] != "0" || s.Info["sync_partial_ok"] != "0"
+	isReplaced := hadReplicas && s.Info["master_link_down_since_seconds"] == "-1"
+	switch flaw := s.checkReplication(g.Servers[0]); {
+	case flaw != nil && (isReplaced || flaw.Fix == grantIt):
+		return flaw
+	case isReplaced:
+		return fmt.Errorf("the server has not synced from its successor %s, which has too few replicas to grant locks: if this persists, run redlock doctor", g.Servers[0].Addr)
+	}
+	return nil
+}

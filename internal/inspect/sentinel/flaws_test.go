@@ -1,0 +1,226 @@
+package sentinel
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/inherited"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/testutil"
+)
+
+func TestMain(m *testing.M) {
+	inherited.Reset()
+	m.Run()
+}
+
+// startServer returns a client of a new redis-server with these arguments.
+func startServer(t *testing.T, args ...string) *redis.Client {
+	t.Helper()
+	bed, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Process, Nodes: 1, Args: args})
+	if errors.Is(err, testbed.ErrMissing) && os.Getenv("CI") == "" {
+		t.Skip(err)
+	} else if err != nil {
+		t.Fatal(err)
+	}
+	client := node.Connect(t.Context(), &redis.Options{Addr: bed.Addrs()[0]}, time.Minute)
+	t.Cleanup(func() {
+		_ = client.Close()
+		_ = bed.Close()
+	})
+	return client
+}
+
+// read reads servers as those of one group.
+func read(t *testing.T, clients ...*redis.Client) []*Server {
+	var v View
+	for _, client := range clients {
+		host, port, _ := net.SplitHostPort(client.Options().Addr)
+		v.Replicas = append(v.Replicas, access.Instance{"ip": host, "port": port})
+	}
+	v.Master = v.Replicas[0]
+	group, _ := access.GroupAt("redis://" + v.Master.Addr() + "?master_name=main")
+	return Read(t.Context(), Survey{Views: []View{v}}, group, time.Minute).Servers
+}
+
+func wantFlaw(t *testing.T, check string, got *Flaw, want string) {
+	t.Helper()
+	if (got == nil) != (want == "") || !strings.Contains(fmt.Sprint(got), want) {
+		t.Errorf("%s: got %v, want %q", check, got, want)
+	}
+}
+
+// Renamed and disabled commands are named, according to who needs them.
+func TestRenamedCommands(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct{ command, name, renamed, demotion string }{
+		{"FLUSHALL", "", "", ""},
+		{"CONFIG", "", "disabled CONFIG", ""},
+		{"CONFIG", "secret", "disabled CONFIG", ""},
+		{"SLAVEOF", "", "disabled SLAVEOF", ""},
+		{"REPLICAOF", "secret", "", "needs REPLICAOF"},
+		{"CLIENT", "", "disabled CLIENT", "needs CLIENT"},
+		{"EXEC", "", "disabled EXEC", "needs EXEC"},
+		{"MULTI", "", "", "needs MULTI"},
+	} {
+		t.Run(c.command+"="+c.name, func(t *testing.T) {
+			s := read(t, startServer(t, "--rename-command", c.command, c.name))[0]
+			wantFlaw(t, "renamed", s.checkRenamed(), c.renamed)
+			wantFlaw(t, "demotion", s.checkDemotion(), c.demotion)
+		})
+	}
+}
+
+// Only Redis 6.2 forces a full sync on the replicas of a demoted master that serves no stale data.
+func TestStaleData(t *testing.T) {
+	t.Parallel()
+	server, want := startServer(t), ""
+	wantFlaw(t, "by default", read(t, server)[0].checkStaleData(), "")
+	if strings.Contains(server.Info(t.Context()).Val(), "redis_version:6.2") {
+		want = "replica-serve-stale-data"
+	}
+	if err := server.ConfigSet(t.Context(), "replica-serve-stale-data", "no").Err(); err != nil {
+		t.Fatal(err)
+	}
+	wantFlaw(t, "without stale data", read(t, server)[0].checkStaleData(), want)
+}
+
+// For random ACL rules, checkPromotion finds a flaw exactly if Sentinel's transaction fails to promote a replica.
+func TestPermissionsAgreeWithRedis(t *testing.T) {
+	t.Parallel()
+	ctx, admin, random := t.Context(), startServer(t), rand.New(rand.NewPCG(1, 2))
+	rules := strings.Fields("@all @admin @dangerous @transaction @connection @slow @fast multi exec slaveof replicaof " +
+		"config config|rewrite config|get client client|kill client|list")
+	outcomes := map[bool]int{}
+	for i := range 200 {
+		user := fmt.Sprint("user", i)
+		setUser := func(rule string) error { return admin.Do(ctx, "ACL", "SETUSER", user, rule).Err() }
+		if err := errors.Join(setUser("on"), setUser(">password"), setUser("+@all"), admin.Do(ctx, "REPLICAOF", "127.0.0.1", 0).Err()); err != nil {
+			t.Fatal(err)
+		}
+		sentinel := node.Connect(ctx, &redis.Options{Addr: admin.Options().Addr, Username: user, Password: "password"}, time.Minute)
+		if err := sentinel.Do(ctx, "CLIENT", "SETNAME", "sentinel-0123abcd-cmd").Err(); err != nil {
+			t.Fatal(err)
+		}
+		var applied []string
+		for range random.IntN(6) {
+			rule := string("+--"[random.IntN(3)]) + rules[random.IntN(len(rules))]
+			if random.IntN(8) == 0 {
+				rule = "(+" + rule[1:] + ")"
+			}
+			if setUser(rule) == nil { // Redis 6.2 has no selectors, and cannot remove a subcommand.
+				applied = append(applied, rule)
+			}
+		}
+		setup := read(t, admin)[0]
+
+		pipe := sentinel.Pipeline()
+		for _, command := range [][]any{{"MULTI"}, {"SLAVEOF", "NO", "ONE"}, {"CONFIG", "REWRITE"}, {"CLIENT", "KILL", "TYPE", "pubsub"}, {"EXEC"}} {
+			pipe.Do(ctx, command...)
+		}
+		_, _ = pipe.Exec(ctx) // Like Sentinel, look at the role instead.
+		promoted := strings.Contains(sentinel.Info(ctx, "replication").Val(), "role:master")
+		if flaw := setup.checkPromotion(); setup.Err != nil || promoted != (flaw == nil) {
+			t.Errorf("%v: promoted is %v, but got the flaw %v and the error %v", applied, promoted, flaw, setup.Err)
+		}
+		outcomes[promoted]++
+		_ = admin.Do(ctx, "ACL", "DELUSER", user) // This also closes the user's connection.
+		_ = sentinel.Close()
+	}
+	if outcomes[true] < 20 || outcomes[false] < 20 {
+		t.Errorf("got the outcomes %v, want enough of each", outcomes)
+	}
+}
+
+func send(t *testing.T, server *redis.Client, command string) {
+	t.Helper()
+	var args []any
+	for word := range strings.FieldsSeq(command) {
+		args = append(args, strings.Trim(word, `"`))
+	}
+	if err := server.Do(t.Context(), args...).Err(); err != nil {
+		t.Fatal(command, ": ", err)
+	}
+}
+
+// checkReplication names what a master would reject, without revealing a password. A replica that it
+// accepts does sync.
+func TestReplicationCredentials(t *testing.T) {
+	t.Parallel()
+	master, replica := startServer(t, "--repl-diskless-sync-delay", "0"), startServer(t)
+	host, port, _ := net.SplitHostPort(master.Options().Addr)
+	for _, c := range []struct{ rules, user, password, want string }{
+		{"", "", "", ""},
+		{"", "nobody", "", ""},
+		{"", "", "hunter2", "has no password"},
+		{"", "default", "hunter2", ""},
+		{"", "nobody", "hunter2", "does not exist"},
+		{"on >hunter1 >hunter2 +psync +replconf", "copy", "hunter2", ""},
+		{"on >hunter2 +@admin", "copy", "hunter2", ""},
+		{"on nopass +@all", "copy", "hunter2", ""},
+		{"off >hunter2 +@all", "copy", "hunter2", "is disabled"},
+		{"on >hunter1 +@all", "copy", "hunter2", "differs from masterauth"},
+		{"on >hunter2 +replconf +ping", "copy", "hunter2", "lacks +psync there"},
+		{"on >hunter2 +@all -@dangerous", "copy", "hunter2", "lacks +psync +replconf there"},
+	} {
+		send(t, replica, "REPLICAOF NO ONE")
+		send(t, master, "ACL SETUSER copy reset "+c.rules)
+		send(t, replica, fmt.Sprintf("CONFIG SET masteruser %q", c.user))
+		send(t, replica, fmt.Sprintf("CONFIG SET masterauth %q", c.password))
+		servers := read(t, master, replica)
+		flaw := servers[1].checkReplication(servers[0])
+		wantFlaw(t, fmt.Sprint(c), flaw, c.want)
+		if strings.Contains(fmt.Sprint(flaw, *servers[1], servers[1].login), "hunter") {
+			t.Errorf("%v: a password was kept", c)
+		}
+		if c.want == "" {
+			send(t, replica, "REPLICAOF "+host+" "+port)
+			testutil.Until(t, fmt.Sprint("a sync with ", c), func() bool {
+				return strings.Contains(replica.Info(t.Context()).Val(), "master_link_status:up")
+			})
+		}
+	}
+}
+
+// Credentials that cannot be read are assumed to be correct. Comparing them does not require COMMAND.
+func TestUnreadableCredentials(t *testing.T) {
+	t.Parallel()
+	for _, command := range []string{"CONFIG", "ACL", "COMMAND"} {
+		server := startServer(t, "--masterauth", "wrong", "--rename-command", command, "")
+		s := read(t, server)[0]
+		if flaw := s.checkReplication(s); (flaw != nil) != (command == "COMMAND") || s.Err == nil {
+			t.Errorf("without %s: got the flaw %v and the error %v", command, flaw, s.Err)
+		}
+	}
+}
+
+// checkMonitoring names the rules that Sentinel's user lacks.
+func TestMonitoringPermissions(t *testing.T) {
+	t.Parallel()
+	admin := startServer(t)
+	send(t, admin, "ACL SETUSER watcher on >password +@all")
+	sentinel := node.Connect(t.Context(), &redis.Options{Addr: admin.Options().Addr, Username: "watcher", Password: "password"}, time.Minute)
+	defer sentinel.Close()
+	send(t, sentinel, "CLIENT SETNAME sentinel-0123abcd-cmd")
+	for rules, want := range map[string]string{
+		"&*":                     "",
+		"&other &__sentinel__:*": "",
+		"&" + HelloChannel:       "",
+		"":                       "lacks &" + HelloChannel + " there",
+		"&other -ping":           "lacks +ping &" + HelloChannel + " there",
+		"&* -@pubsub":            "lacks +subscribe +publish there",
+	} {
+		send(t, admin, "ACL SETUSER watcher resetchannels +@all "+rules)
+		wantFlaw(t, rules, read(t, admin)[0].checkMonitoring(), want)
+	}
+}

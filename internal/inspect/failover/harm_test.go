@@ -4,11 +4,11 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"net"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -42,10 +42,11 @@ func (w *world) cast() cast {
 // +switch-master.
 func (w *world) askingClient(sentinels []*testbed.Server) *redis.Client {
 	admin := w.group.Server("")
+	var dials atomic.Int32
 	c := redis.NewClient(&redis.Options{
 		Username: admin.Username, Password: admin.Password, PoolSize: 1, ReadTimeout: 5 * time.Second, MaxRetries: -1, DialerRetries: 1,
 		Dialer: func(ctx context.Context, network, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, network, w.named(sentinels[rand.IntN(len(sentinels))]))
+			return new(net.Dialer).DialContext(ctx, network, w.named(sentinels[int(dials.Add(1))%len(sentinels)]))
 		},
 	})
 	w.Cleanup(func() { _ = c.Close() })
@@ -93,14 +94,7 @@ func (w *world) stall(d time.Duration, servers ...*testbed.Server) {
 	}
 }
 
-// needsHarm skips a test that is too slow to run by default.
-func needsHarm(t *testing.T) {
-	if *harm == 0 {
-		t.Skip("it needs -harm")
-	}
-}
-
-// Slow processes and lost connections lose no acknowledged write. Without -harm, only a sample runs.
+// Slow processes and lost connections lose no acknowledged write.
 func TestTroubleLosesNoWrite(t *testing.T) {
 	t.Parallel()
 	type trouble struct {
@@ -119,9 +113,9 @@ func TestTroubleLosesNoWrite(t *testing.T) {
 			}
 		}
 	}
-	const sample = "the leader stalls briefly" // A Sentinel enters TILT mode after a stall of 2 s.
 	for name, troubles := range map[string][]trouble{
-		sample:                                  {{Moved, 750 * ms, stallLeader(1800 * ms)}},
+		// A Sentinel enters TILT mode after a stall of 2 s.
+		"the leader stalls briefly":             {{Moved, 750 * ms, stallLeader(1800 * ms)}},
 		"the leader hangs before it is asked":   {{Stopped, 0, stallLeader(8000 * ms)}},
 		"the leader hangs before the promotion": {{Asked, 0, stallLeader(8000 * ms)}},
 		"the leader hangs after the promotion":  {{Moved, 0, stallLeader(8000 * ms)}},
@@ -139,9 +133,6 @@ func TestTroubleLosesNoWrite(t *testing.T) {
 		"a connection drops later":             {{Moved, 500 * ms, dropConnections}},
 		"both replicas die":                    {{Asked, 0, func(w *world, c cast) { w.kill(c.next); w.kill(c.replica) }}},
 	} {
-		if *harm == 0 && name != sample {
-			continue
-		}
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, quick)
 			c := w.cast()
@@ -168,7 +159,6 @@ func TestTroubleLosesNoWrite(t *testing.T) {
 // A master that takes 4 MB of writes a second fails over without a full sync, with the default backlog.
 // The program subscribes to a Sentinel other than the leader, as two out of three processes would.
 func TestBusyMaster(t *testing.T) {
-	needsHarm(t)
 	w := newWorld(t, quick, "--appendonly", "no", "--repl-backlog-size", "1mb")
 	const writers, size = 40, 50_000 // each writes twice a second
 	admin := w.group.Server("")
@@ -190,7 +180,7 @@ func TestBusyMaster(t *testing.T) {
 			<-ticks.C
 		}
 	})
-	for i := range *harm {
+	for i := range max(1, *failovers) {
 		time.Sleep(2 * time.Second)
 		r, err := w.run(t.Context(), func(step Step) {
 			if step == Named {
@@ -210,7 +200,7 @@ func TestBusyMaster(t *testing.T) {
 // master and its data.
 func TestNewMasterDiesAndReturns(t *testing.T) {
 	t.Parallel()
-	for i := range max(1, *harm) {
+	for i := range max(1, *failovers) {
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
 			w := newWorld(t, quick)
 			c := w.cast()
@@ -232,7 +222,7 @@ func TestNewMasterDiesAndReturns(t *testing.T) {
 			}
 			delete(w.dead, c.next)
 			// A stuck leader would demote the master within a second of the return.
-			for end := time.Now().Add(time.Duration(3+30*min(1, *harm)) * time.Second); time.Now().Before(end); time.Sleep(slowly) {
+			for end := time.Now().Add(time.Duration(3+30*min(1, *failovers)) * time.Second); time.Now().Before(end); time.Sleep(slowly) {
 				if !w.state(c.old).master || w.named(c.leader) != c.old.Addr() {
 					t.Fatalf("the old master follows %s, and the leader names %s", w.state(c.old).follows, w.named(c.leader))
 				}
@@ -279,7 +269,6 @@ func (w *world) slowLink(addr string, rate int) int {
 // One replica is half a minute behind, as after a bulk load. A loop around the command must not pause
 // the writes of all programs repeatedly in the meantime.
 func TestLoopBesideALaggingReplica(t *testing.T) {
-	needsHarm(t)
 	w := newWorld(t, redlock.Config{Replicas: 2}, "--appendonly", "no")
 	c := w.cast()
 	for _, s := range w.bed.Sentinels() { // With this default, the Sentinels leave the replica behind its proxy.
@@ -312,7 +301,6 @@ func TestLoopBesideALaggingReplica(t *testing.T) {
 
 // Leases with a TTL of 4 s or more survive a failover. At 3 s, the write pause outlasts some of them.
 func TestShortLeases(t *testing.T) {
-	needsHarm(t)
 	w := newWorld(t, redlock.Config{Replicas: 2, MaxTTL: 10 * time.Second})
 	leases := map[time.Duration][]*redlock.Lease{}
 	ttls := []time.Duration{4 * time.Second, 5 * time.Second, 10 * time.Second}

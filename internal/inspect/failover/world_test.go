@@ -58,7 +58,7 @@ type world struct {
 
 // newWorld starts the servers for a slow test. args are for redis-server.
 func newWorld(t *testing.T, cfg redlock.Config, args ...string) *world {
-	if !*everyStep && !*experiment && *harm+*failovers == 0 { // These flags ask for slow tests.
+	if !*everyStep && *failovers == 0 { // These flags ask for slow tests.
 		testutil.Slow(t)
 	}
 	return requiredWorld(t, cfg, args...)

@@ -19,7 +19,7 @@ func (c *Comparison) Page() *report.Page {
 		Title:    "What a quorum costs",
 		Headline: append(bottleneckHeadline(c.Runs...), c.headlines()...),
 		Warnings: c.warnings(),
-		Lead:     c.Runs[0].describeFaults(),
+		Lead:     append(c.describeLayouts(), c.Runs[0].describeFaults()...),
 		Blocks: []report.Block{{
 			Heading: "Lock latency and throughput",
 			Text:    "The nodes and the clients share one machine, so they compete for its CPU and disk.",
@@ -98,11 +98,11 @@ func (c *Comparison) byScenario() (groups [][]*Result) {
 func (c *Comparison) headlines() (lines []string) {
 	groups := c.byScenario()
 	if first := c.Runs[0]; len(groups[0]) == 1 {
-		return []string{headline("on "+first.describeLayout(), c.Runs, (*Result).circumstances, (*Result).condition)}
+		return []string{headline("on "+first.setupName(), c.Runs, (*Result).circumstances, (*Result).condition)}
 	}
 	for i, runs := range groups {
 		if i == 0 {
-			lines = append(lines, headline(runs[0].circumstances(), runs, func(r *Result) string { return "on " + r.describeLayout() }, (*Result).setupName))
+			lines = append(lines, headline(runs[0].circumstances(), runs, func(r *Result) string { return "on " + r.setupName() }, (*Result).setupName))
 		} else if runs[0].Scenario == ZoneLost {
 			without := func(r *Result) string { return "on " + r.setupName() + " without zone " + r.LostZone }
 			lines = append(lines, headline(runs[0].circumstances(), runs, without, (*Result).setupName))
@@ -138,20 +138,17 @@ func headline(common string, runs []*Result, describe, name func(*Result) string
 	return text + " The differences " + strings.Join(similar, ", and ") + " are within the noise."
 }
 
-// describeLayout names a setup with its round-trip times: "layout A (3 nodes in 3 zones; RTT 1ms, 2ms, 9ms)".
-func (r *Result) describeLayout() string {
-	var details []string
-	if r.Letter != "" {
-		zones := slices.Compact(slices.Sorted(slices.Values(r.Zones)))
-		details = append(details, report.Count(r.NodeCount, "node")+" in "+report.Count(len(zones), "zone"))
+// describeLayouts lists the setups that have round-trip times: "Layout A: 3 nodes in 3 zones; RTT 1ms, 2ms, 9ms".
+func (c *Comparison) describeLayouts() (lines []string) {
+	for _, r := range c.byScenario()[0] {
+		if r.Letter != "" {
+			zones := slices.Compact(slices.Sorted(slices.Values(r.Zones)))
+			lines = append(lines, fmt.Sprintf("Layout %s: %s in %s; RTT %s", r.Letter, report.Count(r.NodeCount, "node"), report.Count(len(zones), "zone"), r.roundTrips()))
+		} else if len(r.RTT) > 0 {
+			lines = append(lines, r.setupName()+": RTT "+r.roundTrips())
+		}
 	}
-	if len(r.RTT) > 0 {
-		details = append(details, "RTT "+r.roundTrips())
-	}
-	if details == nil {
-		return r.setupName()
-	}
-	return r.setupName() + " (" + strings.Join(details, "; ") + ")"
+	return lines
 }
 
 // circumstances is the condition as part of a sentence: "with one node slow".
@@ -178,7 +175,7 @@ func (c *Comparison) table() *report.Table {
 	head, _ := base.setupColumn()
 	table := &report.Table{Head: []string{"scenario", head, "locks/s", "p50", "p50 range", "p99", "ratio"}}
 	for _, r := range c.Runs {
-		figures := []string{"0", "-", "no locks", "-", "-"}
+		figures := []string{"0", "no locks", "-", "-", "-"}
 		if r.Locks > 0 {
 			span, ratio := "-", fmt.Sprintf("%.1fx", r.p50()/base.p50())
 			if low, high := r.span((*Result).p50); len(r.Repeats) > 1 {

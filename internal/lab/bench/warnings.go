@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/report"
+	"github.com/quorumlock/quorumlock/redlock"
 )
 
 // This file decides what is alarming about a run: anything that its p50, p99 and rate would hide or
@@ -35,7 +36,7 @@ func (r *Result) warnings() []string {
 		all = append(all, fmt.Sprintf("%s failed: %s", report.Count(r.Errors[text], "call"), text))
 	}
 	if !r.expectsFailures() {
-		all = append(all, r.describeFailures())
+		all = append(all, r.describeFailures(), r.describeTimeouts())
 	}
 	for _, f := range r.missed {
 		all = append(all, fmt.Sprintf("The fault %s was not injected.", f))
@@ -99,7 +100,7 @@ func (r *Result) describeShortfall() string {
 	tolerance := max(1, due/100, 2*r.Load.Rate*r.roundTripSeconds())
 	switch {
 	case due-float64(r.Locks) > tolerance:
-		return fmt.Sprintf("Only %s of the %s locks that were due were completed, so the true latency may be higher.", report.Grouped(r.Locks), report.Grouped(due))
+		return fmt.Sprintf("Only %s of the %s locks that were due were completed.", report.Grouped(r.Locks), report.Grouped(due))
 	case r.Unfinished > 0:
 		return fmt.Sprintf("When the run ended, %s had been waiting for more than %v, so the true latency may be higher.", report.Count(r.Unfinished, "call"), unfinishedAfter)
 	}
@@ -118,6 +119,14 @@ func (r *Result) describeFailures() string {
 		return ""
 	}
 	return fmt.Sprintf("%s to the nodes failed. Most common reason (%s): %s", report.Count(failed, "request"), report.Grouped(r.CommonFailure.Count), r.CommonFailure.Reason)
+}
+
+// describeTimeouts reports if the nodes' replies often came too late to count, which is not an error of theirs.
+func (r *Result) describeTimeouts() string {
+	if r.Locks == 0 || r.majorityReply(90) < milliseconds(redlock.DefaultNodeTimeout) {
+		return ""
+	}
+	return fmt.Sprintf("Over 10%% of the nodes' replies took longer than the NodeTimeout of %v, so the latency may include retries.", redlock.DefaultNodeTimeout)
 }
 
 // repeatedWarnings returns the warnings of the runs that r stands for. To keep the list short, it quotes
@@ -140,7 +149,7 @@ func (r *Result) repeatedWarnings() []string {
 // bottleneckHeadline returns the line that precedes the figures if they describe bench in any of the runs.
 func bottleneckHeadline(runs ...*Result) []string {
 	if slices.ContainsFunc(runs, (*Result).isBottleneck) {
-		return []string{"Bench itself could not keep up with --rate, so this is not the nodes' latency."}
+		return []string{"Bench itself could not keep up with the rate, so the latency includes its own queue."}
 	}
 	return nil
 }

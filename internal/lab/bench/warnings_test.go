@@ -101,3 +101,16 @@ func TestWarningInARepeat(t *testing.T) {
 		t.Errorf("got:\n%s", text)
 	}
 }
+
+// Replies that come too late to count are named as the cause, whether or not any lock succeeded.
+func TestLateRepliesAreExplained(t *testing.T) {
+	r := measured(1, 1)
+	r.Load.TTL = redlock.DefaultTTL
+	r.Nodes[0].Answer.record(600 * time.Millisecond)
+	if text := Summary(r.Page()); !strings.Contains(text, "NodeTimeout") {
+		t.Errorf("got:\n%s", text)
+	}
+	if r.Locks = 0; !strings.Contains(r.Problem().Error(), "NodeTimeout") {
+		t.Errorf("got %v", r.Problem())
+	}
+}

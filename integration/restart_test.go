@@ -217,6 +217,7 @@ func TestStopHookOfIndependentMasters(t *testing.T) {
 }
 
 // If another pod stays missing, the master's stop hook hands over to the remaining replica before it gives up.
+// The script that an operator runs just gives up.
 func TestStopHookFailsOverBeforeGivingUp(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
@@ -225,6 +226,8 @@ func TestStopHookFailsOverBeforeGivingUp(t *testing.T) {
 	master := s.masters()[0]
 	replicas := without(s.servers(), s.masters())
 	shutDown(s.podOf(replicas[0])...)
+	script := s.commandsOf(restartGroup, 1) + s.commandsOf(restartGroup, 2)
+	s.wantOutput(s.exits(1, script, append(master.as(), "+ 600", "+ 0")...), "still not ready")
 	output := s.exits(0, s.stopHook(restartGroup), append(master.as(), "LIMIT=45", "LIMIT=1")...)
 	s.wantOutput(output, "stopping anyway")
 	if err := replicas[1].shows("role:master", "INFO", "replication"); err != nil {
@@ -299,7 +302,11 @@ func (s *site) wantOneFailedAttempt() {
 		server.must("ACL", "SETUSER", "sentinel", "+client|setname")
 		server.must("CLIENT", "KILL", "USER", "sentinel")
 	}
-	s.wantOutput(s.exits(1, s.stopHook(restartGroup), master.as()...), "nothing was changed: Sentinel cannot promote")
+	s.exits(0, s.commandsOf(restartGroup, 1)+"until redlock status --can-stop "+master.addr()+" --json | grep -q misconfigured; do sleep 0.2; done")
+	for _, loop := range []int{2, 4} {
+		s.wantOutput(s.exits(1, s.commandsOf(restartGroup, 1)+s.commandsOf(restartGroup, loop), master.as()...), "Sentinel cannot promote")
+	}
+	s.wantOutput(s.exits(0, s.stopHook(restartGroup), append(master.as(), "LIMIT=45", "LIMIT=1")...), "nothing was changed: Sentinel cannot promote")
 }
 
 // The cluster procedure and its stop hook stop after one failover that does not complete. PING stands in

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -183,6 +184,35 @@ func TestStaleLeader(t *testing.T) {
 		}
 		if first, second := <-terms, <-terms; first >= second {
 			t.Errorf("got the terms %d and %d", first, second)
+		}
+	})
+}
+
+// After a process joins, each key still ends up with exactly one.
+func TestSpreadSettlesWithStaleHolders(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 3)
+		nodes.AllowStaleHolders()
+		list := func(context.Context) ([]string, error) { return []string{"a", "b", "c", "d"}, nil }
+		ctx, cancel := context.WithCancel(t.Context())
+		var serving [2]atomic.Int32
+		var all sync.WaitGroup
+		defer all.Wait()
+		defer cancel()
+		for i := range serving {
+			locker := nodes.Locker(redlock.Config{})
+			all.Go(func() {
+				_ = locker.Spread(ctx, "shards/", list, func(ctx context.Context, _ string) error {
+					serving[i].Add(1)
+					defer serving[i].Add(-1)
+					<-ctx.Done()
+					return nil
+				})
+			})
+			time.Sleep(30 * time.Second)
+		}
+		if first, second := serving[0].Load(), serving[1].Load(); first != 2 || second != 2 || nodes.StaleHolders() == 0 {
+			t.Errorf("the processes serve %d and %d keys, after %d stale holders", first, second, nodes.StaleHolders())
 		}
 	})
 }

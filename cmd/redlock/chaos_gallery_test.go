@@ -4,100 +4,110 @@ import (
 	"flag"
 	"fmt"
 	"os/exec"
-	"path"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"sync"
 	"syscall"
 	"testing"
+
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 var galleryRuns = flag.Int("gallery", 1, "how many times TestGallery runs each service")
 
-// gallery lists the variants in which each bug can do harm. row identifies the bug in the table at the
-// top of docs/chaos.md.
-var gallery = []struct {
-	bug, row string
-	variants []string
-}{
-	{"no-fencing", "fencing tokens", []string{"-hold 5ms", "-hold 5s", "-hold 5ms -leader", "-hold 5s -leader",
-		"-hold 300ms -total-only"}},
-	{"ignores-context", "ignores its context", []string{"-hold 5s", "-hold 5s -leader", "-hold 5s -one-process"}},
-	{"ignores-error", "ignores the error", []string{"-hold 5ms", "-hold 5s", "-hold 5ms -leader", "-hold 5s -one-process"}},
-	{"skips-lock", "ErrNoQuorum", []string{"-hold 1s -wait 10s", "-hold 5s -leader", "-hold 5ms -one-process"}},
-	{"keeps-leading", "keeps leading", []string{"-leader", "-hold 5ms -leader", "-hold 5s -leader -one-process"}},
+// galleryCase is a bug, a preset that finds it, and the service's flags.
+type galleryCase struct{ bug, preset, flags string }
+
+// galleryBugs has one case for each bug, whose verdict does not depend on lucky timing.
+var galleryBugs = []galleryCase{
+	{"skips-lock", "kill-majority", "-hold 300ms -for 25s"},
+	{"ignores-context", "isolated-holder", "-hold 5s -unfenced"},
+	{"keeps-leading", "isolated-holder", "-leader -unfenced"},
+	{"forgets-unlock", "kill-minority", "-hold 5ms -for 8s"},
+	{"no-fencing", "stale-holder", "-hold 100ms -count 8 -for 1m -total-only"},
+	{"fences-only-writes", "stale-holder", "-hold 100ms -count 8 -for 1m -total-only"},
+	{"trusts-context", "stale-holder", "-hold 100ms -count 8 -for 1m -total-only"},
+	{"ignores-error", "stale-holder", "-hold 100ms -count 8 -for 1m -total-only"},
 }
 
-// Under the preset that the manual names, no buggy service passes and no fixed twin fails. At least
-// nine runs in ten reach the right verdict, rather than being inconclusive.
+// galleryVariants returns other shapes in which the bugs can do harm.
+func galleryVariants() []galleryCase {
+	cases := []galleryCase{
+		{"no-fencing", "paused-holder", "-hold 300ms -for 20s"},
+		{"ignores-context", "isolated-holder", "-hold 5s -unfenced -leader -for 20s"},
+		{"ignores-context", "isolated-holder", "-hold 5s -unfenced -one-process"},
+		{"ignores-error", "isolated-holder", "-hold 5s -one-process"},
+		{"ignores-error", "stale-holder", "-hold 5ms -count 30 -for 1m -leader"},
+		{"skips-lock", "kill-majority", "-hold 1s -wait 10s -for 25s"},
+		{"skips-lock", "kill-majority", "-hold 5s -leader -for 25s"},
+		{"skips-lock", "kill-majority", "-hold 5ms -one-process -for 25s"},
+		{"keeps-leading", "isolated-holder", "-hold 5ms -leader -unfenced -for 20s"},
+		{"keeps-leading", "isolated-holder", "-hold 5s -leader -unfenced -one-process -for 20s"},
+	}
+	for _, bug := range []string{"no-fencing", "fences-only-writes", "trusts-context"} {
+		for _, work := range []string{"-hold 1ms -count 50", "-hold 1ms -count 50 -one-process", "-hold 5s -count 2"} {
+			cases = append(cases, galleryCase{bug, "stale-holder", work + " -for 2m -total-only"})
+		}
+	}
+	return cases
+}
+
+// Chaos finds each bug, and passes its fixed twin.
 func TestGallery(t *testing.T) {
 	program := buildGallery(t)
-	manual := read(t, "../../docs/chaos.md")
+	t.Run("bugs", func(t *testing.T) { runGallery(t, program, galleryBugs) })
+	t.Run("variants", func(t *testing.T) {
+		testutil.Slow(t)
+		runGallery(t, program, galleryVariants())
+	})
+	t.Run("audit", func(t *testing.T) {
+		testutil.Slow(t)
+		var cases []galleryCase
+		for _, c := range galleryBugs { // An audit requires fencing of every twin.
+			cases = append(cases, galleryCase{c.bug, "audit", strings.TrimSuffix(c.flags, " -unfenced")})
+		}
+		runGallery(t, program, cases)
+	})
+}
+
+func runGallery(t *testing.T, program string, cases []galleryCase) {
 	slots := make(chan struct{}, 8) // the runs mostly sleep
 	var all sync.WaitGroup
 	defer all.Wait()
-	for _, g := range gallery {
-		presets := regexp.MustCompile(`(?m)^\| .*` + g.row + ".* \\| `(.*)` \\| `?(.*?)`? \\|$").FindStringSubmatch(manual)
-		if presets == nil {
-			t.Fatalf("docs/chaos.md names no preset for %s", g.bug)
-		}
-		for _, variant := range g.variants {
-			preset, length := presets[1], "10s"
-			if strings.Contains(variant, "-one-process") {
-				preset = presets[2]
-			}
-			if strings.Contains(variant, "-hold") && strings.Contains(variant, "-leader") && strings.HasSuffix(preset, "-holder") {
-				length = "20s" // the manual asks for 10 s for each kind of key
-			}
-			// Resumed work races its canceled context to the write, and loses up to one time in six.
-			if g.bug == "no-fencing" && strings.Contains(variant, "-hold 5s") {
-				length = "60s" // the manual asks for a minute
-			}
-			if preset == "kill-majority" {
-				length = "15s" // enough for a wait of 10 s
-			}
-			for twin, want := range map[string]int{"": exitFail, " -fixed": exitPass} {
-				service := g.bug + " " + variant + twin
-				args := strings.Fields(fmt.Sprintf("chaos %s --nodes process:3 -- %s -for %s -bug %s", preset, program, length, service))
+	for _, c := range cases {
+		for _, fixed := range []bool{false, true} {
+			for range *galleryRuns {
+				slots <- struct{}{}
 				all.Go(func() {
-					t.Run(service, func(t *testing.T) { runGallery(t, slots, args, want) })
+					defer func() { <-slots }()
+					t.Run(fmt.Sprintf("%s %s %s -fixed=%v", c.preset, c.bug, c.flags, fixed), func(t *testing.T) { c.run(t, program, fixed) })
 				})
 			}
 		}
 	}
 }
 
-func runGallery(t *testing.T, slots chan struct{}, args []string, want int) {
-	codes := map[int]int{}
-	for runs, retries := 0, 0; runs < *galleryRuns; {
-		cmd := exec.Command("redlock", args...)
-		cmd.Dir = t.TempDir()
-		// Linux divides CPU time among sessions, and each service has its own. If all runs shared one, their
-		// proxies and nodes together would get no more than a single service.
-		cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
-		slots <- struct{}{}
-		out, _ := cmd.CombinedOutput()
-		<-slots
-		code := cmd.ProcessState.ExitCode()
-		if code == exitFail && !strings.Contains(string(out), "corrupted: ") {
-			t.Errorf("the service failed for another reason than its bug:\n%s", out)
-		} else if code != want {
-			t.Logf("got exit code %d, want %d:\n%s", code, want, out)
+func (c galleryCase) run(t *testing.T, program string, fixed bool) {
+	args := []string{"chaos", c.preset, "--nodes", "process:3", "--", program, "-bug", c.bug, fmt.Sprint("-fixed=", fixed)}
+	cmd := exec.Command("redlock", append(args, strings.Fields(c.flags)...)...)
+	cmd.Dir = t.TempDir()
+	// Linux divides CPU time among sessions, and each service has its own. If all runs shared one, their
+	// proxies and nodes together would get no more than a single service.
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	out, _ := cmd.CombinedOutput()
+
+	want, symptom := exitFail, "corrupted: "
+	if c.bug == "forgets-unlock" { // It corrupts nothing, so only an audit withholds its pass.
+		want, symptom = exitPass, "forgotten Unlock"
+		if c.preset == "audit" {
+			want = exitUnknown
 		}
-		// On an overloaded machine, every fault can miss a hold of 5 ms. That is within the one run in
-		// ten that may be inconclusive, which a single run cannot express.
-		if code == exitUnknown && *galleryRuns == 1 && retries < 2 {
-			retries++
-			t.Log("inconclusive: trying again")
-			continue
-		}
-		runs++
-		codes[code]++
 	}
-	t.Logf("%s under %s: %d passed, %d failed, %d inconclusive", path.Base(t.Name()), args[1], codes[exitPass], codes[exitFail], codes[exitUnknown])
-	if wrong := *galleryRuns - codes[want] - codes[exitUnknown]; wrong > 0 || codes[want]*10 < *galleryRuns*9 {
-		t.Errorf("%d of %d runs reached the right verdict, and %d the wrong one", codes[want], *galleryRuns, wrong)
+	if fixed {
+		want = exitPass
+	}
+	if code := cmd.ProcessState.ExitCode(); code != want || strings.Contains(string(out), symptom) == fixed {
+		t.Errorf("got exit code %d, want %d, and %q only from the buggy service:\n%s", code, want, symptom, out)
 	}
 }
 

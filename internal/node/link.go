@@ -28,6 +28,7 @@ type link struct {
 	onLate func()
 
 	client      *redis.Client
+	pipe        redis.Pipeliner    // of client; empty between batches
 	credentials *credentialWatcher // nil unless the client has streaming credentials
 	usedAt      clock.Instant      // when the last batch began
 	wait        replyWait
@@ -61,6 +62,7 @@ func (l *link) reconnect() {
 		overdueAt: &l.wait.overdueAt, overdue: l.readOverdue, writeLarge: l.writeLarge,
 		asking: func() { l.node.askedAt.Store(int64(clock.Now().Mono())) },
 	})
+	l.pipe = l.client.Pipeline()
 }
 
 func (l *link) close() {

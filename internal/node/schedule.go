@@ -178,12 +178,10 @@ func (h history) handshakeLimit(now time.Duration, s situation) time.Duration {
 	switch {
 	case !s.hasHandshake:
 		return 0
-	case s.deadline != 0:
-		return s.deadline - now
-	case h.last == stalled, s.state == connecting && h.last != waited:
-		return 2 * handshakesTime
+	case h.last == stalled, s.state == connecting && (h.last != waited || s.deadline != 0):
+		return max(2*handshakesTime, s.deadline-now) // Even a holder that loses its lease needs a connection.
 	}
-	return 0
+	return max(0, s.deadline-now)
 }
 
 // lastChances is the most attempts that [situation.lastChance] grants a holder.

@@ -18,7 +18,7 @@ type traffic struct {
 	name     string
 	interval time.Duration // the mean time between calls
 	deadline time.Duration
-	// contended is set if the calls queue for one key, and another process makes half of them. ErrHeld is
+	// contended is set if the calls queue for one key, and two more processes share them. ErrHeld is
 	// then a correct result.
 	contended bool
 	// lock makes one call. No other call uses the key own.
@@ -26,9 +26,9 @@ type traffic struct {
 }
 
 var traffics = []traffic{
-	{name: "TryLock beside leases", interval: time.Second, deadline: patience, lock: (*redlock.Locker).TryLock},
+	{name: "TryLock beside leases", interval: 700 * ms, deadline: patience, lock: (*redlock.Locker).TryLock},
 	{name: "Many Locks with a deadline", interval: 50 * ms, deadline: time.Second, lock: (*redlock.Locker).Lock},
-	{name: "A queue for LockAll", interval: 20 * ms, deadline: 2 * time.Second, contended: true,
+	{name: "A queue for LockAll", interval: 10 * ms, deadline: 2 * time.Second, contended: true,
 		lock: func(l *redlock.Locker, ctx context.Context, own string) (*redlock.Lease, error) {
 			return l.LockAll(ctx, "contended", own)
 		}},
@@ -37,7 +37,7 @@ var traffics = []traffic{
 func busyCells() (all []cell) {
 	for _, traffic := range traffics {
 		calls := operation{name: traffic.name, play: traffic.play}
-		for _, event := range named(events, "nothing", "connection reset", "backup", "hang for 1.5s", "dead path for 4s") {
+		for _, event := range named("nothing", "connection reset", "backup", "hang for 1.5s", "dead path for 4s") {
 			for _, rtt := range []time.Duration{20 * ms, 280 * ms} {
 				all = append(all, cell{calls, event, duringWork, setup{name: fmt.Sprint(rtt.Milliseconds(), " ms"), nodes: 1, rtt: rtt}})
 			}
@@ -56,7 +56,7 @@ func (tr traffic) play(s *scene) {
 	}
 	lockers := []*redlock.Locker{s.locker}
 	if tr.contended {
-		lockers = append(lockers, s.newLocker(s.dialer))
+		lockers = append(lockers, s.newLocker(s.dialer), s.newLocker(s.dialer))
 	}
 	s.happening.Go(func() {
 		time.Sleep(time.Second)
@@ -77,6 +77,7 @@ func (tr traffic) play(s *scene) {
 				}
 			case !tr.contended || !errors.Is(err, redlock.ErrHeld):
 				failed.Add(1)
+				s.record("a call fails with "+kindOf(err), 1)
 			}
 		})
 	}

@@ -35,9 +35,9 @@ var events = slices.Concat([]event{
 }, outages())
 
 // named returns the events with the given names.
-func named(all []event, names ...string) (some []event) {
+func named(names ...string) (some []event) {
 	for _, name := range names {
-		some = append(some, all[slices.IndexFunc(all, func(e event) bool { return e.name == name })])
+		some = append(some, events[slices.IndexFunc(events, func(e event) bool { return e.name == name })])
 	}
 	return some
 }

@@ -27,7 +27,7 @@ const (
 
 func fleetCells() (all []cell) {
 	chosen := slices.Concat(
-		named(events, "nothing", "connection reset", "restart with data", "refusal for 1.5s", "dead path for 1.5s", "master crashes"),
+		named("nothing", "connection reset", "restart with data", "refusal for 1.5s", "dead path for 1.5s", "master crashes"),
 		[]event{
 			{name: "stall for 4s", run: func(s *scene) { time.Sleep(s.cpus[s.servers[0]].Queue(4 * time.Second)) }},
 			{name: "replicas stall for 2s", run: (*scene).stallReplicas, fits: hasReplicas},

@@ -169,6 +169,9 @@ func (in *Injector) detach(h *hold) {
 // release ends a hold, and learns how long the work takes, unless a rival may have cut it short.
 func (in *Injector) release(now time.Time, h *hold) {
 	h.ended, h.conns = true, nil
+	if k := h.keys[0]; h.partial && h.won() { // If the process still wants a set, it asks for all keys again.
+		k.assembling = without(k.assembling, h.process)
+	}
 	if h.begun.IsZero() || h.overlapped != nil {
 		return
 	}
@@ -274,28 +277,39 @@ func (in *Injector) summonRival(now time.Time, h *hold, after *effects) time.Dur
 	return 0
 }
 
+// headStarts are the head starts of a key's successive stale holders, in units of its lead. One that starts
+// early writes between its rival's read and write. One that starts late overwrites what its rival wrote. And
+// if both start together, even a brief update in the middle of longer work collides.
+var headStarts = []time.Duration{1, 1, -1, 0}
+
 // stagger starts the stale holders that have been waiting for h, and returns how long h itself waits.
-//
-// A stale holder usually gets a head start, so that it writes between its rival's read and write. Every
-// third time it starts late instead, so that it overwrites what its rival wrote.
 func (in *Injector) stagger(now time.Time, h *hold) (delay time.Duration) {
 	for _, c := range h.conflicts(now) {
-		lead := c.key.lead
-		if lead < 0 {
-			lead = in.lead
+		if !c.isStale() {
+			continue
 		}
-		switch {
-		case !c.isStale():
-		case !c.begun.IsZero():
-			delay = max(delay, lead-now.Sub(c.begun))
-		case c.key.overlaps%3 == 2:
-			c.startIn(lead)
-		default:
-			c.startIn(0)
-			delay = max(delay, lead)
+		lead := in.headStart(c.key)
+		if c.begun.IsZero() {
+			c.startIn(max(0, -lead))
+		} else {
+			lead -= now.Sub(c.begun)
 		}
+		delay = max(delay, lead)
 	}
 	return delay
+}
+
+// headStart returns how long before its rival a stale holder of k should start. A key without a history
+// continues where the others are, because a service may lock each key only a few times.
+func (in *Injector) headStart(k *key) time.Duration {
+	if k.overlaps == 0 {
+		k.firstTurn = in.overlaps
+	}
+	lead := k.lead
+	if lead < 0 {
+		lead = in.lead
+	}
+	return lead * headStarts[(k.firstTurn+k.overlaps)%len(headStarts)]
 }
 
 // startIn reschedules a withheld grant, at most once.
@@ -318,6 +332,7 @@ func (in *Injector) begin(now time.Time, h *hold) {
 			for _, k := range c.keys {
 				k.overlapped(c.hold)
 			}
+			in.overlaps++
 			in.cfg.Count(c.key.name, 1)
 		}
 	}

@@ -20,6 +20,7 @@ type key struct {
 	assembling []string      // the processes that are acquiring it as part of a LockAll
 	owed       []string      // the processes whose latest hold was stale
 	overlaps   int           // so far
+	firstTurn  int           // the index in headStarts of its first overlap
 	calm       int           // how many more holds to leave alone
 	exempt     bool          // it is not selected, or is used with tickets
 	lead       time.Duration // a stale holder's head start; negative until a hold has ended

@@ -46,6 +46,7 @@ type Injector struct {
 	keys     map[keyID]*key
 	withheld *hold         // the latest hold whose grant was withheld for a rival
 	lead     time.Duration // the head start that suited the latest hold of any key
+	overlaps int           // of all keys
 	swept    time.Time
 }
 

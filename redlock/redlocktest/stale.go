@@ -14,7 +14,8 @@ import (
 // only fencing keeps the data correct. This lasts until the test finishes; [Nodes.Heal] does not undo it.
 //
 // Use one Locker for each instance of the code under test, because goroutines that share a Locker still
-// exclude each other. In fake time, the work must sleep between its read and its write.
+// exclude each other. Let some time pass between the read and the write, which in fake time takes a sleep.
+// Repeat the work a few dozen times, because successive overlaps try different orders.
 // [Nodes.StaleHolders] tells you whether any leases overlapped.
 //
 // Code that retries a rejected write under a new lease makes progress, because some leases never become

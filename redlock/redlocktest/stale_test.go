@@ -1,6 +1,7 @@
 package redlocktest_test
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -353,5 +354,52 @@ func TestQueuedRivalsFinishInEitherOrder(t *testing.T) {
 		if late == 0 || late >= nodes.StaleHolders() {
 			t.Errorf("%d of %d stale holders wrote after their rivals", late, nodes.StaleHolders())
 		}
+	})
+}
+
+// Even if each key is contended only once, stale holders start before, after and with their rivals.
+func TestStaleHoldersOfManyKeysStartInEveryOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 3)
+		nodes.AllowStaleHolders()
+		lockers := []*redlock.Locker{nodes.Locker(redlock.Config{}), nodes.Locker(redlock.Config{})}
+		nodes.Slow(time.Millisecond, 1, 2) // Node 0 sees both requests before either wins.
+		orders := map[int]bool{}
+		for key := range 40 {
+			var starts [2]time.Time
+			var tokens [2]uint64
+			var both sync.WaitGroup
+			for i, locker := range lockers {
+				both.Go(func() {
+					_ = locker.Do(t.Context(), fmt.Sprint(key), func(_ context.Context, lease *redlock.Lease) error {
+						starts[i], tokens[i] = time.Now(), lease.Fence()
+						time.Sleep(100 * time.Millisecond)
+						return nil
+					})
+				})
+			}
+			both.Wait()
+			gap := starts[0].Sub(starts[1]).Round(10 * time.Millisecond)
+			orders[cmp.Compare(gap, 0)*cmp.Compare(tokens[0], tokens[1])] = true
+		}
+		if len(orders) != 3 {
+			t.Errorf("got only the orders %v", orders)
+		}
+	})
+}
+
+// After a failed TryLockAll, the next lock looks like a part of LockAll, but later ones must not.
+func TestStaleHolderAfterTryLockAll(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 1)
+		nodes.AllowStaleHolders()
+		first := nodes.Locker(redlock.Config{})
+		nodes.Clients()[0].Set(t.Context(), "z", "another program", time.Minute)
+		if _, err := first.TryLockAll(t.Context(), "k", "z"); !errors.Is(err, redlock.ErrHeld) {
+			t.Fatal(err)
+		}
+		_ = lock.must(t, first).Unlock(t.Context())
+		lock.must(t, first)
+		tryLock.must(t, nodes.Locker(redlock.Config{}))
 	})
 }

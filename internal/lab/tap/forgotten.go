@@ -31,8 +31,8 @@ const (
 // ran, while another client wanted the key. It returns the longest of each selected kind, longest first.
 // While clients are running, it includes holds that may yet be released.
 //
-// Nothing tells a kind's first hold from a leader's, so that one is never included. Neither are the keys
-// of Spread, or holds that were passed to [Tap.Follow].
+// Nothing tells a kind's first three holds from a leader's terms, so they are never included. Neither are
+// the keys of Spread, or holds that were passed to [Tap.Follow].
 func (t *Tap) Forgotten() []Forgotten {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -60,6 +60,15 @@ func (c *claim) forgotten() (Forgotten, bool) {
 	}
 	lastedUntilExit := c.Client.lastRequest.Sub(end) <= slack && (c.Released.IsZero() || !c.Client.lastHold.After(end))
 	return f, isLong && blockedOthers && lastedUntilExit
+}
+
+// usual returns the typical length of a hold, or 0 if too few have been released to tell.
+func (k *kind) usual() time.Duration {
+	const fewest = 3
+	if len(k.lengths) < fewest {
+		return 0
+	}
+	return k.Typical
 }
 
 // noteSpread records the prefixes in the heartbeats of Spread, which keeps its keys for as long as it runs.

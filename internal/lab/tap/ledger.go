@@ -185,7 +185,7 @@ func (l *ledger) observe(now time.Time, at int, r *request, s state) (began bool
 		}
 		if renews && c.isHold() {
 			k := c.kind.current()
-			k.managed, c.usual = k.managed || c.isRenewedBy(now, r, s.ttl), k.Typical
+			k.managed, c.usual = k.managed || c.isRenewedBy(now, r, s.ttl), k.usual()
 		}
 		c.expiry = Period{r.sent.Add(s.ttl), now.Add(s.ttl)}
 		c.Until = now.Add(min(c.TTL, LongestTTL+l.MaxTTL))

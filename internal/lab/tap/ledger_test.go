@@ -159,7 +159,7 @@ func TestForgotten(t *testing.T) {
 		"never released":          {usual: 10, wanted: 2000, lastRequest: 6000, want: true},
 		"released by Close":       {usual: 10, wanted: 2000, released: 6100, lastRequest: 6110, want: true},
 		"one slow request":        {usual: 10, wanted: 2000, released: 6100, lastRequest: 9000},
-		"long work":               {usual: 900, wanted: 2000, lastRequest: 6000},
+		"long work":               {usual: 300, wanted: 2000, lastRequest: 6000},
 		"nobody waits":            {usual: 10, lastRequest: 6000},
 		"wanted only at shutdown": {usual: 10, wanted: 5900, lastRequest: 6000},
 		"a leader":                {wanted: 2000, released: 6100, lastRequest: 6100},
@@ -170,8 +170,10 @@ func TestForgotten(t *testing.T) {
 			s.result(from, from, "k", "b", "b", 0, 1)
 			s.result(until, until, "k", "b", "", 0, 1)
 		}
+		hold(0, 10) // even a leader may resign early
 		if c.usual > 0 {
-			hold(0, c.usual)
+			hold(100, 100+c.usual)
+			hold(500, 500+c.usual)
 		}
 		for ms := 1000; ms <= 6000; ms += 100 {
 			if s.result(ms, ms, "k", "a", "a", 0, 1); ms == c.wanted {

@@ -33,6 +33,7 @@ func (f *chaosFlags) checkAudit() error {
 	for _, q := range audit.Questions {
 		presets = append(presets, q.Preset)
 	}
+	presets = append(presets, audit.ForgottenUnlock)
 	for _, name := range f.skip {
 		if !slices.Contains(presets, name) {
 			return fmt.Errorf("cannot skip %q: want %s", name, strings.Join(presets, ", "))

@@ -48,6 +48,9 @@ const (
 	staleHolder    = "stale-holder"
 )
 
+// ForgottenUnlock names the check of the first run, for Config.Skip.
+const ForgottenUnlock = "forgotten-unlock"
+
 // These outcomes neither earn a pass nor prevent one.
 const (
 	Inapplicable history.Outcome = "not-applicable"
@@ -57,11 +60,12 @@ const (
 // Answer is the result of one question.
 type Answer struct {
 	Question
-	Outcome   history.Outcome  `json:"outcome"`
-	Why       string           `json:"why,omitempty"`
-	Command   string           `json:"command,omitempty"` // repeats the run, if there was one
-	Report    string           `json:"report,omitempty"`  // the run's page, relative to the audit's directory
-	LastLines []report.LogLine `json:"-"`                 // of a command that failed
+	Outcome   history.Outcome     `json:"outcome"`
+	Why       string              `json:"why,omitempty"`
+	Command   string              `json:"command,omitempty"` // repeats the run, if there was one
+	Report    string              `json:"report,omitempty"`  // the run's page, relative to the audit's directory
+	LastLines []report.LogLine    `json:"-"`                 // of a command that failed
+	Forgotten []command.Forgotten `json:"forgotten,omitempty"`
 }
 
 // Report is the result of an audit.
@@ -77,7 +81,7 @@ type Report struct {
 type Config struct {
 	// Base configures every run. Each gets its preset, and a directory of that name in Base.Dir.
 	Base     chaos.Config
-	Skip     []string // presets
+	Skip     []string // presets, or ForgottenUnlock
 	Run      func(context.Context, chaos.Config) (*command.Report, error)
 	Answered func(Answer) // receives each answer as soon as it is known
 }
@@ -89,13 +93,16 @@ func Run(ctx context.Context, cfg Config) (*Report, error) {
 	if first == nil || err != nil {
 		return nil, err
 	}
-	r := &Report{Command: cfg.Base.Command, Baseline: baselineAnswer(first), Answers: []Answer{}}
+	r := &Report{Command: cfg.Base.Command, Baseline: cfg.baselineAnswer(first), Answers: []Answer{}}
 	cfg.Answered(r.Baseline)
 	for _, q := range Questions {
 		if !first.Tested.Succeeded || ctx.Err() != nil {
 			break
 		}
 		answer := cfg.ask(ctx, q, first)
+		if answer.Outcome == history.Unknown && ctx.Err() == nil {
+			answer.Why += " If this question does not apply, pass --skip " + q.Preset + "."
+		}
 		r.Answers = append(r.Answers, answer)
 		cfg.Answered(answer)
 	}
@@ -115,11 +122,11 @@ func (cfg Config) runOf(q Question) chaos.Config {
 	return run
 }
 
-func baselineAnswer(r *command.Report) Answer {
+func (cfg Config) baselineAnswer(r *command.Report) Answer {
 	a := answerOf(baseline, r)
 	switch t := r.Tested; {
-	case t.Succeeded && len(t.Forgotten) > 0:
-		a.Why = t.Forgotten[0].String()
+	case t.Succeeded && len(t.Forgotten) > 0 && !slices.Contains(cfg.Skip, ForgottenUnlock):
+		a.Why = fmt.Sprintf("%s If that is intended, pass --skip %s.", t.Forgotten[0], ForgottenUnlock)
 	case t.Succeeded:
 		a.Outcome, a.Why, a.Command = history.Pass, "", ""
 	}
@@ -128,7 +135,7 @@ func baselineAnswer(r *command.Report) Answer {
 
 func answerOf(q Question, r *command.Report) Answer {
 	a := Answer{Question: q, Outcome: r.Verdict.Outcome, Why: r.Tested.Conclusion, Command: r.Command,
-		Report: q.Preset + "/index.html", LastLines: r.Tested.LastLines()}
+		Report: q.Preset + "/index.html", LastLines: r.Tested.LastLines(), Forgotten: r.Tested.Forgotten}
 	injected := slices.ContainsFunc(r.Faults, func(f chaos.FaultCount) bool { return f.Times > 0 })
 	switch {
 	case r.Tested.Inapplicable:
@@ -219,6 +226,10 @@ func (r *Report) conclude(interrupted bool) (history.Outcome, string) {
 	text := fmt.Sprintf("The command passed %d of %d questions.", len(presets[history.Pass]), len(Questions))
 	if untested := slices.Concat(presets[history.Unknown], presets[Inapplicable], presets[Skipped]); len(untested) > 0 {
 		text += " Not tested: " + strings.Join(untested, ", ") + "."
+	}
+	// An Unlock is often forgotten only on an error path. A fault can also prolong a hold, so this is a warning.
+	if i := slices.IndexFunc(r.Answers, func(a Answer) bool { return len(a.Forgotten) > 0 }); i >= 0 && len(r.Baseline.Forgotten) == 0 {
+		text += fmt.Sprintf(" %s That happened under %s.", r.Answers[i].Forgotten[0], r.Answers[i].Preset)
 	}
 	switch failed := presets[history.Fail]; {
 	case r.Baseline.Outcome == history.Fail:

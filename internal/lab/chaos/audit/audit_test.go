@@ -42,6 +42,7 @@ func TestOutcomes(t *testing.T) {
 		"long work without a rival": {leads: time.Minute, preset: isolatedHolder, change: miss, want: "pass pass pass inconclusive pass: unknown"},
 		"broken command":            {preset: "no-faults", change: fail, want: "FAIL: fail"},
 		"forgotten Unlock":          {preset: "no-faults", change: forget, want: "inconclusive pass pass n/a pass: unknown"},
+		"intended long hold":        {preset: "no-faults", change: forget, skip: []string{ForgottenUnlock}, want: "pass pass pass n/a pass: pass"},
 		"bug":                       {preset: killMinority, change: fail, want: "pass FAIL pass n/a pass: fail"},
 		"flaky command":             {preset: killMinority, change: flake, want: "pass inconclusive pass n/a pass: unknown"},
 		"nothing left":              {nodes: 1, skip: []string{"kill-majority", staleHolder}, want: "pass n/a skipped n/a skipped: unknown"},
@@ -81,5 +82,12 @@ func TestRunsFitTheCommand(t *testing.T) {
 	want := []string{"no-faults 0s []", "kill-minority 375ms []", "kill-majority 375ms []", "isolated-holder 375ms [leader]"}
 	if err != nil || !slices.Equal(runs, want) || r.Verdict.Outcome != history.Unknown {
 		t.Errorf("got the runs %q, %+v and %v", runs, r, err)
+	}
+}
+
+func TestPassNamesUnlockForgottenUnderFaults(t *testing.T) {
+	r := Report{Baseline: Answer{Outcome: history.Pass}, Answers: []Answer{{Outcome: history.Pass, Forgotten: []command.Forgotten{{Key: "k"}}}}}
+	if got, why := r.conclude(false); got != history.Pass || !strings.Contains(why, "forgotten Unlock") {
+		t.Errorf("got %s: %s", got, why)
 	}
 }

@@ -33,9 +33,10 @@ func (r *Report) Write(dir string) error {
 // page lists all answers, and then explains them, failures first.
 func (r *Report) page() *report.Page {
 	table := &report.Table{Head: []string{"question", "verdict"}, Tail: true}
+	marks := map[history.Outcome]string{history.Pass: "✓ ", history.Fail: "✗ ", history.Unknown: "? ", Inapplicable: "– ", Skipped: "– "}
 	var failures, others []report.Block
 	for _, a := range append([]Answer{r.Baseline}, r.Answers...) {
-		table.Rows, table.Links = append(table.Rows, []string{a.Text, a.Label()}), append(table.Links, a.Report)
+		table.Rows, table.Links = append(table.Rows, []string{marks[a.Outcome] + a.Text, a.Label()}), append(table.Links, a.Report)
 		block := report.Block{Heading: a.Label() + ": " + a.Text, Text: a.Why, Code: a.Command, Log: a.LastLines}
 		if a.Outcome == history.Fail {
 			block.Link = report.Link{Text: "Report of this run", URL: a.Report}

@@ -12,6 +12,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/docs"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -110,9 +111,7 @@ func TestAttachCluster(t *testing.T) {
 
 // Each fault has its documented effect on the servers, and leaves the node healthy and with its data.
 func TestLayoutFaults(t *testing.T) {
-	if testing.Short() {
-		t.Skip("failovers take real time")
-	}
+	testutil.Slow(t)
 	for _, row := range []struct {
 		layout   Layout
 		variants []Variant
@@ -154,9 +153,7 @@ func wantOtherData(t *testing.T, bed *Bed) {
 
 // The spare replica migrates to a shard that has lost its own, and the bed tracks the move.
 func TestReplicaMigrates(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a migration takes real time")
-	}
+	testutil.Slow(t)
 	t.Parallel()
 	bed := start(t, Spec{Kind: Process, Layout: Cluster, Variants: []Variant{Migration}})
 	orphan, lost := bed.shards[1].servers[0], bed.shards[1].servers[1]

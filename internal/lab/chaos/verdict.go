@@ -10,7 +10,11 @@ import (
 
 // Summary states the verdict, which faults ran, what the nodes were, and the longest outage.
 func (r *Report) Summary() string {
-	text := r.Conclusion + r.faultsText()
+	injected, missed := r.faultsText()
+	return r.Conclusion + injected + missed + r.nodesText()
+}
+
+func (r *Report) nodesText() (text string) {
 	if r.Nodes != "" {
 		text += " The run used " + r.Nodes + "."
 	}
@@ -26,7 +30,7 @@ func (r *Report) Summary() string {
 }
 
 // faultsText lists the faults that ran, and the planned ones that did not.
-func (r *Report) faultsText() (text string) {
+func (r *Report) faultsText() (injected, notInjected string) {
 	var ran, missed []string
 	for _, f := range r.Faults {
 		if f.Times == 0 {
@@ -36,10 +40,10 @@ func (r *Report) faultsText() (text string) {
 		}
 	}
 	if len(ran) > 0 {
-		text += " Injected: " + strings.Join(ran, ", ") + "."
+		injected = " Injected: " + strings.Join(ran, ", ") + "."
 	}
 	if len(missed) > 0 {
-		text += " Planned but not injected: " + strings.Join(missed, ", ") + "."
+		notInjected = " Planned but not injected: " + strings.Join(missed, ", ") + "."
 	}
-	return text
+	return injected, notInjected
 }

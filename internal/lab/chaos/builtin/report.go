@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"sort"
+	"strings"
 	"sync"
 	"time"
 
@@ -70,7 +71,8 @@ func (r *run) report(stopped time.Duration) (*chaos.Report, error) {
 	}
 	drawn := charts(rep)
 	page := rep.Page("attempts.ndjson (every lock attempt)")
-	page.Lead, page.Blocks = lead(rep, len(r.Bed.Nodes())), slices.Concat(tables(rep), drawn, []report.Block{{Heading: "Events", Log: rep.Log()}})
+	page.Lead = append(page.Lead, lead(rep, len(r.Bed.Nodes()))...)
+	page.Blocks = slices.Concat(tables(rep), drawn, []report.Block{{Heading: "Events", Log: rep.Log()}})
 	return rep, r.Write(rep, page, drawn)
 }
 
@@ -110,6 +112,8 @@ func checksSummary(v history.Verdict) string {
 		return fmt.Sprintf("%d of %d checks failed.", outcomes[history.Fail], len(v.Results))
 	case v.Outcome == history.Pass:
 		return fmt.Sprintf("All %d checks passed.", len(v.Results))
+	case len(v.Why) > 0 && strings.HasPrefix(v.Why[0], noFault):
+		return "No check failed, but " + noFault + "."
 	case len(v.Why) > 0:
 		return "No check failed, but the run did not go as planned."
 	}

@@ -32,7 +32,10 @@ import (
 // descheduled for longer than this reports a stall.
 const busyRoundTrip = 250 * time.Millisecond
 
-const faultAdvice = "name a preset, such as lost-replies, pass --fault, or allow a longer --duration"
+const (
+	noFault     = "no fault was injected"
+	faultAdvice = "name a preset, such as lost-replies, pass --fault, or allow a longer --duration"
+)
 
 // run holds the state of one call to Run.
 type run struct {
@@ -155,9 +158,9 @@ func Run(ctx context.Context, cfg chaos.Config) (_ *chaos.Report, err error) {
 		r.checkRestored(context.WithoutCancel(ctx), observer)
 	}
 	if len(plan) == 0 {
-		r.Trouble("no fault was injected: " + faultAdvice)
+		r.Trouble(noFault + ": " + faultAdvice)
 	} else if !slices.ContainsFunc(r.FaultCounts(), func(f chaos.FaultCount) bool { return f.Times > 0 }) {
-		r.Trouble("no fault was injected")
+		r.Trouble(noFault)
 	}
 	r.search(ctx)
 	r.finish(storage)

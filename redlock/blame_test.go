@@ -153,6 +153,22 @@ func TestStallIsNotAnOutage(t *testing.T) {
 	}
 }
 
+// A process that loses 60 ms each second, as under a CPU quota, still recognizes an outage.
+func TestShortDelaysDoNotHideAnOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l, links := startNodes(t, 3).process(t, redlock.Config{}, 0)
+		mustUnlock(t, mustLock(t, l, "connect"))
+		setFault(links, memory.Hung)
+		for range 60 {
+			time.Sleep(time.Second)
+			redlock.RecordStall(l, 60*time.Millisecond)
+		}
+		if _, err := l.TryLock(t.Context(), "k"); !errors.Is(err, redlock.ErrNoQuorum) {
+			t.Errorf("got %v", err)
+		}
+	})
+}
+
 // oversleptContext is canceled 100 ms after its deadline, as in a process that was briefly stalled.
 type oversleptContext struct{ context.Context }
 

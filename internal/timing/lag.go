@@ -1,6 +1,7 @@
 package timing
 
 import (
+	"slices"
 	"sync"
 	"time"
 )
@@ -18,9 +19,13 @@ const (
 type Lag struct {
 	mu     sync.Mutex    // guards the fields below
 	due    time.Duration // when the timer should fire; 0 if it is not running
-	total  time.Duration // the timer's total delay during the last stall
-	lateAt time.Duration // when the timer last fired late
+	delays []delay       // the timer's last delay, preceded by those within lagMemory of it
 }
+
+// delay is the period between when the timer was due and when it fired.
+type delay struct{ from, to time.Duration }
+
+func (d delay) isForgotten(now time.Duration) bool { return now-d.to >= lagMemory }
 
 // Expect records that the timer is due at the given time.
 func (l *Lag) Expect(due time.Duration) {
@@ -34,7 +39,9 @@ func (l *Lag) Fired(now time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.isLateLocked(now) {
-		l.total, l.lateAt = l.recentLocked(now), now
+		// Occasional short delays must not add up to a stall, which would hide an outage indefinitely.
+		l.delays = slices.DeleteFunc(l.delays, func(d delay) bool { return d.isForgotten(l.due) })
+		l.delays = append(l.delays, delay{l.due, now})
 	}
 	l.due = 0
 }
@@ -56,8 +63,11 @@ func (l *Lag) recentLocked(now time.Duration) (lag time.Duration) {
 	if l.isLateLocked(now) {
 		lag, now = now-l.due, l.due
 	}
-	if now-l.lateAt < lagMemory {
-		lag += l.total
+	if len(l.delays) == 0 || l.delays[len(l.delays)-1].isForgotten(now) {
+		return lag
+	}
+	for _, d := range l.delays {
+		lag += d.to - d.from
 	}
 	return lag
 }

@@ -40,10 +40,14 @@ func (lease *Lease) overrun() time.Duration {
 	}
 	renewed := a.machine.Renewed()
 	sinceExpiry := now.Sub(renewed) - a.renewalTTL(renewed)
+	if a.extends.failed.blocksMajority(isRefusal) {
+		// After data loss or a forced unlock, even a job's key stays locked only for a restart wait.
+		sinceExpiry = max(sinceExpiry, now.Sub(renewed)-a.members.RestartWait())
+	}
 	switch {
 	case a.locker.limiter.hasOutage(): // The release has not arrived, or the nodes grant no locks.
 		return sinceExpiry
-	case a.extends.failed.foundKeyFree():
+	case a.extends.failed.blocksMajority(hasFreedKey):
 		return now.Sub(renewed)
 	case a.ending == leaveKeys:
 		return sinceExpiry
@@ -51,15 +55,16 @@ func (lease *Lease) overrun() time.Duration {
 	return max(sinceExpiry, now.Sub(a.extends.revokedAt))
 }
 
-// foundKeyFree reports whether f is the failure of a renewal whose key was missing or had another
-// holder, on nodes that had no reason to keep it from other clients. f may be nil.
-func (f *failure) foundKeyFree() bool {
-	if f == nil {
-		return false
-	}
-	free := f.nodes(func(r protocol.Reply) bool { return r.Vote == protocol.Refused && r.Err == nil && !r.Value.Forced() })
-	return !f.members.Rule.Won(^free)
+// blocksMajority reports whether every majority includes a node whose reply matches. f may be nil.
+func (f *failure) blocksMajority(matches func(protocol.Reply) bool) bool {
+	return f != nil && !f.members.Rule.Won(^f.nodes(matches))
 }
+
+// isRefusal reports whether a renewal found its key missing, revoked or with another holder.
+func isRefusal(r protocol.Reply) bool { return r.Vote == protocol.Refused }
+
+// hasFreedKey is like isRefusal, for a node that had no reason to keep the key from other clients.
+func hasFreedKey(r protocol.Reply) bool { return isRefusal(r) && r.Err == nil && !r.Value.Forced() }
 
 // unnoticedOverrun is like overrun for a lease that seemed valid until its release found the keys gone.
 func (lease *Lease) unnoticedOverrun() time.Duration {

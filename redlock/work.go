@@ -14,6 +14,9 @@ import (
 // [errors.Is] cannot tell: an error also matches [ErrHeld] or [ErrNoQuorum] if the function ran and
 // failed to lock some other key. If calls are nested, NotStarted describes the outermost call that err
 // has passed through. It returns false for nil, and for the errors of other methods.
+//
+// If NotStarted is true for the error that a function returns, the enclosing call wraps that error, so
+// inspect the result with errors.Is or [errors.As].
 func NotStarted(err error) bool {
 	outermost, ok := errors.AsType[startReporter](err)
 	return ok && outermost.wasNotStarted()
@@ -36,10 +39,16 @@ func (e *startError) wasNotStarted() bool { return e.notStarted }
 
 func (e *QuorumError) wasNotStarted() bool { return e.notStarted }
 
-// beforeStart marks err as the reason why a function was never called. A *QuorumError keeps its type,
-// which callers may assert.
+// Only Spreader.Do returns a HeldError that is not inside a QuorumError.
+func (e *HeldError) wasNotStarted() bool { return true }
+
+// beforeStart marks err as the reason why a function was never called. Exported types are not wrapped,
+// because callers may assert them.
 func beforeStart(err error) error {
-	if failed, ok := err.(*QuorumError); ok {
+	switch failed := err.(type) {
+	case *HeldError:
+		return err
+	case *QuorumError:
 		marked := *failed // An observer may have retained the original.
 		marked.notStarted = true
 		return &marked

@@ -127,3 +127,42 @@ func TestOverrun(t *testing.T) {
 		}
 	}
 }
+
+// A node that has lost a job's key grants it after the restart wait, long before it would have expired.
+func TestJobOverrunsARestartWait(t *testing.T) {
+	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
+		var got time.Duration
+		l := nodes.Locker(redlock.Config{Logger: silent, Observer: &redlock.Observer{
+			Overran: func(_ context.Context, o redlock.Overrun) { got += o.By },
+		}})
+		_ = l.Once(t.Context(), "k", time.Hour, func(context.Context) error {
+			nodes.Forget()
+			must(nodes.Locker(redlock.Config{Logger: silent}).Lock(t.Context(), "k"))
+			time.Sleep(time.Minute)
+			return nil
+		})
+		if got < time.Minute || got > time.Minute+redlock.DefaultTTL {
+			t.Errorf("two holders worked for a minute, but the overrun is %v", got)
+		}
+	})
+}
+
+// Spreader.Do returns a bare HeldError for a key that another process holds.
+func TestSpreaderDoKeepsItsErrorType(t *testing.T) {
+	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
+		mustLock(t, nodes.Locker(redlock.Config{Name: "other"}), "p/k")
+		l := nodes.Locker(redlock.Config{})
+		s := must(l.NewSpreader(redlock.SpreadConfig{
+			Prefix: "p/",
+			List:   func(context.Context) ([]string, error) { return nil, nil },
+			Serve:  func(context.Context, string) error { return nil },
+		}))
+		err := s.Do(t.Context(), "k", emptyJob)
+		if _, keepsType := err.(*redlock.HeldError); !keepsType || !redlock.NotStarted(err) {
+			t.Errorf("got %#v", err)
+		}
+		if outer := l.Once(t.Context(), "job", 0, func(context.Context) error { return err }); redlock.NotStarted(outer) {
+			t.Errorf("NotStarted is true for a job that returned %v", err)
+		}
+	})
+}

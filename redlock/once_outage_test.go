@@ -135,6 +135,9 @@ func TestLostJobIsRecordedAsFailed(t *testing.T) {
 					wantFailed(false)
 					return nil
 				})
+				if cfg == (redlock.Config{}) {
+					time.Sleep(3 * time.Second) // Close would not wait for the Locker to reconnect.
+				}
 				if closed := l.Close(); !errors.Is(err, redlock.ErrLost) || closed != nil {
 					t.Errorf("%+v: got %v, and %v from Close", cfg, err, closed)
 				}
@@ -145,6 +148,23 @@ func TestLostJobIsRecordedAsFailed(t *testing.T) {
 			})
 		}
 	}
+}
+
+// If a job has lost its lease to nodes that refuse connections, Close reports its unrecorded end at once.
+func TestLostJobDoesNotDelayClose(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l, links := startNodes(t, 3).process(t, redlock.Config{}, 0)
+		var returned time.Time
+		_ = l.Once(t.Context(), "job", time.Hour, func(ctx context.Context) error {
+			setFault(links, memory.Cut)
+			<-ctx.Done()
+			returned = time.Now()
+			return nil
+		})
+		if err := l.Close(); err == nil || time.Since(returned) > 0 {
+			t.Errorf("got %v after %v", err, time.Since(returned))
+		}
+	})
 }
 
 // A job that returns long after its lease was lost leaves the key's next holder alone.

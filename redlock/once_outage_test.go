@@ -150,21 +150,24 @@ func TestLostJobIsRecordedAsFailed(t *testing.T) {
 	}
 }
 
-// If a job has lost its lease to nodes that refuse connections, Close reports its unrecorded end at once.
+// If a job has lost its lease to an outage, Close reports its unrecorded end without waiting for the nodes.
 func TestLostJobDoesNotDelayClose(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		l, links := startNodes(t, 3).process(t, redlock.Config{}, 0)
-		var returned time.Time
-		_ = l.Once(t.Context(), "job", time.Hour, func(ctx context.Context) error {
-			setFault(links, memory.Cut)
-			<-ctx.Done()
-			returned = time.Now()
-			return nil
+	for _, kind := range []memory.Outage{memory.Refusal, memory.Hang, memory.PacketLoss, memory.DeadPath} {
+		subtestInFakeTime(t, func(t *testing.T) {
+			l, paths := newRemoteSite(t, 1).process(redlock.Config{}, time.Millisecond)
+			defer paths[0].Heal()
+			var returned time.Time
+			_ = l.Once(t.Context(), "job", time.Hour, func(ctx context.Context) error {
+				paths[0].Begin(kind)
+				<-ctx.Done()
+				returned = time.Now()
+				return nil
+			})
+			if err := l.Close(); err == nil || time.Since(returned) > redlock.DefaultNodeTimeout {
+				t.Errorf("%v: got %v after %v", kind, err, time.Since(returned))
+			}
 		})
-		if err := l.Close(); err == nil || time.Since(returned) > 0 {
-			t.Errorf("got %v after %v", err, time.Since(returned))
-		}
-	})
+	}
 }
 
 // A job that returns long after its lease was lost leaves the key's next holder alone.

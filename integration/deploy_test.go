@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -39,6 +40,7 @@ func TestDeploySentinel(t *testing.T) {
 // If Sentinel cannot promote a replica, the manual's scripts stop after one attempt, which loses no lease.
 // The stop hook then still lets an uninstall finish.
 func TestDeploySentinelThatCannotPromote(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	s := newSite(t)
 	s.maxTTL = redlock.DefaultTTL

@@ -17,6 +17,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -219,6 +220,7 @@ func TestStopHookOfIndependentMasters(t *testing.T) {
 // If another pod stays missing, the master's stop hook hands over to the remaining replica before it gives up.
 // The script that an operator runs just gives up.
 func TestStopHookFailsOverBeforeGivingUp(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	s := newSite(t)
 	s.setUpSentinel()
@@ -237,6 +239,7 @@ func TestStopHookFailsOverBeforeGivingUp(t *testing.T) {
 
 // The manual's script and its stop hook do not wait forever for a setting that only an operator can change.
 func TestRestartStopsIfMisconfigured(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	for cause, harm := range map[string][]any{
 		"replica-priority 0":        {"CONFIG", "SET", "replica-priority", 0},

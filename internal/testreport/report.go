@@ -31,8 +31,9 @@ type event struct {
 
 // report is an [io.Writer] that turns events back into text and remembers how each test went.
 type report struct {
-	out     io.Writer
-	partial []byte // the input since the last newline
+	out       io.Writer
+	partial   []byte // the input since the last newline
+	wantsSlow bool   // being slow is no reason to skip a test
 
 	running  map[testID][]string // the output of unfinished tests
 	finished map[testID]float64  // the longest run that passed or failed, in seconds

@@ -71,6 +71,10 @@ make says goodbye
 			t.Errorf("with the list %q: got the unexpected skips %q, want %d", expected, got, want)
 		}
 	}
+	r.wantsSlow = true
+	if got := r.unexpectedSkips(""); len(got) != 2 {
+		t.Errorf("in the slow tier: got the unexpected skips %q, want the slow test too", got)
+	}
 	for _, unwanted := range []string{"nobody reads this", "takes long", `"Action"`} {
 		if strings.Contains(got, unwanted) {
 			t.Errorf("%q is in:\n%s", unwanted, got)

@@ -35,7 +35,7 @@ func (r *report) neverRan() (skipped map[testID][]string, slow int) {
 	for id, why := range r.skipped {
 		switch _, ran := r.finished[id]; {
 		case ran:
-		case len(why) > 0 && strings.Contains(why[0], slowReason):
+		case !r.wantsSlow && len(why) > 0 && strings.Contains(why[0], slowReason):
 			slow++
 		default:
 			skipped[id] = why

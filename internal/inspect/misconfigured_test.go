@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+
 	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/inspect/failover"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
@@ -127,6 +129,10 @@ func (g realGroup) ready(server *testbed.Server) Server {
 func TestCommandsAgree(t *testing.T) {
 	g := startRealGroup(t)
 	master, replica := g.servers[:1], g.servers[2:]
+	client := redis.NewClient(&redis.Options{Addr: master[0].Addr(), Username: "locks", Password: "PASSWORD"})
+	defer client.Close()
+	g.await("PONG", func() any { return client.Ping(t.Context()) })
+	g.send(g.servers, "CONFIG", "SET", "maxmemory", "1gb")
 	g.await("Ready:true", func() any { return g.ready(master[0]) })
 	for _, c := range []struct {
 		on               []*testbed.Server
@@ -138,6 +144,12 @@ func TestCommandsAgree(t *testing.T) {
 		{master, []any{"CONFIG", "SET", "masteruser"}, "nobody", "replica", "does not exist"},
 		{replica, []any{"ACL", "SETUSER", "sentinel"}, "-exec", "+exec", "lacks +exec"},
 		{replica, []any{"CONFIG", "SET", "replica-read-only"}, "no", "yes", "writable replica"},
+		{replica, []any{"ACL", "SETUSER", "locks"}, "off", "on", `"locks" is disabled`},
+		{replica, []any{"ACL", "SETUSER", "locks", "resetpass"}, ">other", ">PASSWORD", "different password"},
+		{replica, []any{"ACL", "SETUSER", "locks"}, "-evalsha", "+evalsha", "may not run scripts"},
+		{replica, []any{"ACL", "SETUSER", "locks"}, "resetkeys", "~*", "may not run scripts"},
+		{replica, []any{"CONFIG", "SET", "maxmemory-policy"}, "allkeys-lru", "volatile-lru", "its maxmemory-policy setting"},
+		{replica, []any{"CONFIG", "SET", "min-replicas-to-write"}, "3", "2", "its min-replicas-to-write setting"},
 		{g.servers, []any{"CONFIG", "SET", "replica-priority"}, "0", "100", "replica-priority 0"},
 	} {
 		g.send(c.on, append(c.command, c.harm)...)

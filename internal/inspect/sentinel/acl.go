@@ -5,6 +5,8 @@ import (
 	"path"
 	"slices"
 	"strings"
+
+	"github.com/quorumlock/quorumlock/internal/node"
 )
 
 // This file parses and evaluates ACL rules. ACL DRYRUN would be simpler, but Redis 6.2 does not have it.
@@ -30,8 +32,8 @@ type user struct {
 }
 
 type selector struct {
-	commands string
-	channels []string
+	commands       string
+	keys, channels []string
 }
 
 // parseUser parses a reply to ACL GETUSER, or one of the selectors in it.
@@ -45,6 +47,8 @@ func parseUser(fields []any) (u user) {
 			u.hashes = words(value)
 		case "commands":
 			root.commands = fmt.Sprint(value)
+		case "keys":
+			root.keys = words(value)
 		case "channels":
 			root.channels = words(value)
 		case "selectors":
@@ -59,7 +63,7 @@ func parseUser(fields []any) (u user) {
 	return u
 }
 
-// words returns the elements of an array, or the words of a string. Redis 6.2 lists channels as the former,
+// words returns the elements of an array, or the words of a string. Redis 6.2 lists patterns as the former,
 // and later versions as the latter.
 func words(value any) (all []string) {
 	list, isList := value.([]any)
@@ -90,6 +94,26 @@ func (u user) rejects(l login) string {
 	return ""
 }
 
+// rejectsClientsOf describes why none of the clients that authenticate as original, the same user on the
+// master, could authenticate as u. It returns "" if some could.
+func (u user) rejectsClientsOf(original user) string {
+	isShared := func(hash string) bool { return slices.Contains(u.hashes, hash) }
+	switch {
+	case !slices.Contains(original.flags, "on"): // An unauthenticated connection is listed under "default".
+	case !slices.Contains(u.flags, "on"):
+		return u.rejects(login{})
+	case len(u.hashes) > 0 && len(original.hashes) > 0 && !slices.ContainsFunc(original.hashes, isShared):
+		return "has a different password than on the master"
+	}
+	return ""
+}
+
+// mayLock reports whether u is enabled, and may run scripts on the library's keys.
+func (s *Server) mayLock(u user) bool {
+	allowsKeys := func(sel selector) bool { return matchesAny(sel.keys, node.MetaKey) }
+	return slices.Contains(u.flags, "on") && s.lacks(u, locking...) == "" && slices.ContainsFunc(u.selectors, allowsKeys)
+}
+
 // lacks returns the ACL rules that u needs in order to run commands, or "". It skips renamed commands,
 // whose categories are unknown.
 func (s *Server) lacks(u user, commands ...string) (rules string) {
@@ -116,9 +140,11 @@ func allows(rules, command string, categories map[string][]string) (allowed bool
 	return allowed
 }
 
-func (sel selector) allowsHello() bool {
-	return slices.ContainsFunc(sel.channels, func(pattern string) bool {
-		matches, err := path.Match(strings.TrimPrefix(pattern, "&"), HelloChannel)
+func (sel selector) allowsHello() bool { return matchesAny(sel.channels, HelloChannel) }
+
+func matchesAny(patterns []string, name string) bool {
+	return slices.ContainsFunc(patterns, func(pattern string) bool {
+		matches, err := path.Match(strings.TrimLeft(pattern, "&~"), name)
 		return matches || err != nil // Redis accepts patterns that path.Match does not.
 	})
 }

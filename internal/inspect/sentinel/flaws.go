@@ -20,10 +20,12 @@ var (
 	demotion    = []string{"multi", "replicaof", "client|pause", "exec"} // sent by redlock failover
 	replication = []string{"psync", "replconf"}
 	monitoring  = []string{"ping", "info", "subscribe", "publish"}
+	locking     = []string{"evalsha"}
 )
 
 const (
 	grantIt = "grant the permission with ACL SETUSER, and update redis.conf"
+	copyIt  = "copy the master's rules for this user with ACL SETUSER, and update redis.conf"
 	useACL  = "remove the rename-command line, and restrict the command with ACL rules instead"
 )
 
@@ -94,9 +96,14 @@ func (g Snapshot) Flaws() (all []*Flaw) {
 			isCutOff := slices.ContainsFunc(g.Views, func(v View) bool { return !v.Master.Reachable() })
 			add(s.checkMonitoring(), "sentinel", Blocks, isCutOff, noFailover)
 		} else {
-			add(s.checkMonitoring(), "sentinel", Sidelines, s.Connected, noFailover)
+			add(cmp.Or(s.checkMonitoring(), s.checkSentinelLogin(g.Servers[0])), "sentinel", Sidelines, s.Connected, noFailover)
 			add(s.checkReplication(g.Servers[0]), "replication", Sidelines, !s.Connected, "a replica that is rejected cannot confirm writes, and waiting does not help")
 			add(s.checkCopy(), "replication", BlocksPlanned, s.Connected, refused)
+		}
+		if i > 0 && !s.isExcluded() {
+			const noLocks = "locking stops if this server is promoted, because Redis replicates neither users nor settings"
+			add(s.checkClients(g.Servers[0]), "promotion", Blocks, g.isPreferred(s), noLocks)
+			add(g.checkLimits(s), "promotion", Blocks, g.isPreferred(s), noLocks)
 		}
 		add(s.checkPromotion(), "promotion", Blocks, g.isPreferred(s), "Sentinel ignores the server's errors, so it cannot replace a failed master with this server and does not say why")
 		add(s.checkRenamed(), "promotion", Warns, true, "without one, a promotion fails silently; Sentinel does not reveal which names it knows, so this warning remains even if sentinel.conf is correct")
@@ -153,6 +160,71 @@ func (s *Server) checkMonitoring() *Flaw {
 		}
 	}
 	return nil
+}
+
+// checkSentinelLogin returns a flaw if a replica rejects the user that the Sentinels have on its master.
+func (s *Server) checkSentinelLogin(master *Server) *Flaw {
+	for _, name := range master.sentinels {
+		u, isKnown := s.users[name]
+		if why := u.rejectsClientsOf(master.users[name]); isKnown && why != "" && len(s.sentinels) == 0 {
+			return &Flaw{Text: fmt.Sprintf("Sentinel cannot monitor %s, where the user %q %s", s.Addr, name, why), Fix: copyIt}
+		}
+	}
+	return nil
+}
+
+// checkClients returns a flaw if a replica would reject a user that is connected to master and may lock there.
+func (s *Server) checkClients(master *Server) *Flaw {
+	for _, name := range master.clients {
+		u, isKnown := s.users[name]
+		why := u.rejectsClientsOf(master.users[name])
+		if why == "" && !s.mayLock(u) {
+			why = "may not run scripts on the library's keys"
+		}
+		if isKnown && why != "" && master.mayLock(master.users[name]) {
+			return &Flaw{Text: fmt.Sprintf("the master's clients could not lock on %s, where the user %q %s", s.Addr, name, why), Fix: copyIt, Successor: s}
+		}
+	}
+	return nil
+}
+
+// checkLimits returns a flaw if a replica has a limit that applies only to masters, and that would keep it
+// from granting locks. A limit that the master has too does not count, because a failover changes nothing then.
+func (g Snapshot) checkLimits(s *Server) *Flaw {
+	master, replicas := g.Servers[0], len(g.Servers)-1
+	for _, v := range g.Views { // They also know the replicas that are down.
+		replicas = max(replicas, len(v.Replicas))
+	}
+	var setting string
+	switch limit, own := master.Info.Number("maxmemory"), s.Info.Number("maxmemory"); {
+	case master.Info == nil:
+		return nil
+	case s.evictsAnyKey() && !master.evictsAnyKey():
+		setting = "maxmemory-policy"
+	case 0 < own && own < s.Info.Number("used_memory")-s.Info.Number("mem_not_counted_for_evict") && (limit == 0 || own < limit):
+		setting = "maxmemory"
+	case s.minReplicas() > max(int64(replicas), master.minReplicas()):
+		setting = "min-replicas-to-write"
+	default:
+		return nil
+	}
+	return &Flaw{
+		Text:      fmt.Sprintf("%s could not grant locks as a master, because of its %s setting", s.Addr, setting),
+		Fix:       "give it the master's maxmemory, maxmemory-policy and min-replicas-to-write with CONFIG SET, and update redis.conf",
+		Successor: s,
+	}
+}
+
+func (s *Server) evictsAnyKey() bool {
+	return s.Info.Number("maxmemory") > 0 && strings.HasPrefix(s.Info["maxmemory_policy"], "allkeys-")
+}
+
+// minReplicas returns how many replicas the server needs to accept writes as a master.
+func (s *Server) minReplicas() int64 {
+	if s.Config["min-replicas-max-lag"] == "0" {
+		return 0
+	}
+	return Info(s.Config).Number("min-replicas-to-write")
 }
 
 // checkPromotion returns a flaw if a Sentinel is not allowed to promote the server.

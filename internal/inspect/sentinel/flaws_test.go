@@ -224,3 +224,33 @@ func TestMonitoringPermissions(t *testing.T) {
 		wantFlaw(t, rules, read(t, admin)[0].checkMonitoring(), want)
 	}
 }
+
+// A user that a replica lacks is a flaw only if Sentinel or a client that may lock is connected as that user.
+func TestUsersOfTheMasterOnly(t *testing.T) {
+	t.Parallel()
+	master, replica := startServer(t), startServer(t)
+	send(t, master, "ACL SETUSER unused on >password ~* +@all")
+	for _, c := range []struct{ rules, name, clients, sentinel string }{
+		{"~* +@all", "service", "does not exist", ""},
+		{"~cache:* +@all", "cache", "", ""},
+		{"~* +@all -@scripting", "exporter", "", ""},
+		{"+@all", "sentinel-0123abcd-cmd", "", "does not exist"},
+	} {
+		send(t, master, "ACL SETUSER local reset on >password "+c.rules)
+		client := node.Connect(t.Context(), &redis.Options{Addr: master.Options().Addr, Username: "local", Password: "password"}, time.Minute)
+		send(t, client, "CLIENT SETNAME "+c.name)
+		servers := read(t, master, replica)
+		wantFlaw(t, c.name, servers[1].checkClients(servers[0]), c.clients)
+		wantFlaw(t, c.name, servers[1].checkSentinelLogin(servers[0]), c.sentinel)
+		_ = client.Close()
+	}
+}
+
+// A replica ignores maxmemory until it is promoted.
+func TestReplicaAboveItsMemoryLimit(t *testing.T) {
+	for limit, want := range map[string]string{"0": "its maxmemory setting", "300": "its maxmemory setting", "100": ""} {
+		replica := &Server{Info: Info{"maxmemory": "100", "used_memory": "200"}}
+		g := Snapshot{Servers: []*Server{{Info: Info{"maxmemory": limit}}, replica}}
+		wantFlaw(t, limit, g.checkLimits(replica), want)
+	}
+}

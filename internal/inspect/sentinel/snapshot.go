@@ -40,7 +40,8 @@ type Server struct {
 
 	login      *login              // what the server sends to its master, or nil if that is unknown
 	sentinels  []string            // the users that Sentinels are connected as
-	users      map[string]user     // the users of the Sentinels and of all the group's logins
+	clients    []string            // the users of all its clients, sorted
+	users      map[string]user     // the users of the Sentinels, the master's clients and all the group's logins
 	categories map[string][]string // the ACL categories of the commands that have their usual names
 }
 
@@ -72,7 +73,7 @@ func Read(ctx context.Context, survey Survey, group access.Group, timeout time.D
 	logins = append(logins, slices.Concat(parallel.Map(readers[1:], func(r reader) []string { return r.readState(ctx) })...)...)
 	for _, s := range parallel.Map(readers, func(r reader) *Server {
 		defer r.client.Close()
-		r.readUsers(ctx, logins)
+		r.readUsers(ctx, slices.Concat(logins, readers[0].clients))
 		return r.Server
 	}) {
 		if snapshot.Find(s.Info["run_id"]) == nil { // A server can be known by both a host name and an IP address.
@@ -109,8 +110,8 @@ func (r reader) ok(err error) bool {
 	return err == nil
 }
 
-// sentinelClient matches a Sentinel's line in CLIENT LIST, and captures its user.
-var sentinelClient = regexp.MustCompile(`(?m) name=sentinel-\S+-cmd .* user=(\S+)`)
+// clientLine matches a line of CLIENT LIST. It captures the name if it is a Sentinel's, and the user.
+var clientLine = regexp.MustCompile(` name=(sentinel-\S+-cmd )?.* user=(\S+)`)
 
 // readState reads everything except the users. It returns the user that the server replicates as, if known.
 func (r reader) readState(ctx context.Context) (logins []string) {
@@ -120,12 +121,15 @@ func (r reader) readState(ctx context.Context) (logins []string) {
 	}
 	r.Info, r.Config = ParseInfo(text), map[string]string{}
 	if clients, err := r.client.Do(ctx, "CLIENT", "LIST", "TYPE", "normal").Text(); r.ok(err) {
-		for _, match := range sentinelClient.FindAllStringSubmatch(clients, -1) {
-			r.sentinels = append(r.sentinels, match[1])
+		for _, match := range clientLine.FindAllStringSubmatch(clients, -1) {
+			if r.clients = append(r.clients, match[2]); match[1] != "" {
+				r.sentinels = append(r.sentinels, match[2])
+			}
 		}
+		r.clients = slices.Compact(slices.Sorted(slices.Values(r.clients)))
 	}
 	r.readCommands(ctx)
-	for _, pattern := range []string{"replica-*", "tls-auth-clients-user", "masteruser", "masterauth"} { // Redis 6.2 takes one at a time.
+	for _, pattern := range []string{"replica-*", "min-replicas-*", "tls-auth-clients-user", "masteruser", "masterauth"} { // Redis 6.2 takes one at a time.
 		reply, err := r.client.ConfigGet(ctx, pattern).Result()
 		if !r.ok(err) {
 			return nil
@@ -147,7 +151,7 @@ func (r reader) readState(ctx context.Context) (logins []string) {
 func (r reader) readCommands(ctx context.Context) {
 	const nameAt, categoriesAt = 0, 6
 	query := []any{"COMMAND", "INFO"}
-	for _, command := range slices.Concat(promotion, demotion, replication, monitoring) {
+	for _, command := range slices.Concat(promotion, demotion, replication, monitoring, locking) {
 		query = append(query, command, parent(command))
 	}
 	if reply, err := r.client.Do(ctx, query...).Slice(); r.ok(err) {

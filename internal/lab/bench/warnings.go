@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -28,7 +29,7 @@ func (r *Result) warnings() []string {
 	if r.majorityKilled() {
 		return []string{fmt.Sprintf("No lock can be acquired with %d of %s down.", r.killed, report.Count(r.NodeCount, "node"))}
 	}
-	all := []string{r.describeStall(), r.describeLateness(), r.describeShortfall()}
+	all := []string{r.describeStall(), cmp.Or(r.describeBusyKeys(), r.describeLateness()), r.describeShortfall()}
 	if r.Others.Lost > 0 {
 		all = append(all, fmt.Sprintf("Lost %d of %d long-lived leases.", r.Others.Lost, r.Others.Leases))
 	}
@@ -72,9 +73,19 @@ func (r *Result) roundTripSeconds() float64 { return r.Unlock.at(0) / 1000 }
 func (r *Result) lateShare() float64 { return float64(r.Late) / float64(max(1, r.Lock.count())) }
 
 // isBottleneck reports whether the latency says more about bench than about the nodes. That is not the case
-// if an outage is what kept the workers busy.
+// if an outage or a queue for the keys is what kept the workers busy.
 func (r *Result) isBottleneck() bool {
-	return r.Locks > 0 && r.lateShare() > 0.25 && r.describeStall() == ""
+	return r.Locks > 0 && r.lateShare() > 0.25 && r.describeStall() == "" && r.describeBusyKeys() == ""
+}
+
+// describeBusyKeys reports if the holds alone rule out the rate, however many workers there are.
+func (r *Result) describeBusyKeys() string {
+	kind, holders, _ := r.Load.Keys.Parse()
+	if !slices.Contains([]string{"one", "any", "slots"}, kind) || r.Load.Rate*r.Load.Hold.Seconds() <= float64(holders) {
+		return ""
+	}
+	return fmt.Sprintf("With %s at a time for %v each, this rate is impossible, so the latency grows with the length of the run. Lower --rate or --hold, or use more --keys.",
+		report.Count(holders, "holder"), r.Load.Hold)
 }
 
 // describeLateness reports if bench delayed enough locks to affect p99.

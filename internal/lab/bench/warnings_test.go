@@ -114,3 +114,14 @@ func TestLateRepliesAreExplained(t *testing.T) {
 		t.Errorf("got %v", r.Problem())
 	}
 }
+
+// If the workers ran out because they all queued for the keys, the summary blames the keys.
+func TestKeysAsTheBottleneck(t *testing.T) {
+	r := runDistant(t, Load{Rate: 500, Workers: 64}, 0)
+	for keys, isBusy := range map[Keys]bool{"one": true, "slots:5": true, "9": true, "1000": false, "distinct": false} {
+		r.Load.Keys, r.Load.Hold = keys, 20*time.Millisecond
+		if text := Summary(r.Page()); strings.Contains(text, "impossible") != isBusy || strings.Contains(text, "Bench") == isBusy {
+			t.Errorf("%s: got\n%s", keys, text)
+		}
+	}
+}

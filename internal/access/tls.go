@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"crypto/tls"
+	"crypto/x509"
 	"net"
 	"time"
 )
@@ -76,8 +77,10 @@ func handshake(ctx context.Context, config *tls.Config, network, addr string) (n
 // and CAs. But it skips the other two callbacks, and the server does not see the client's certificate.
 func mayResume(config *tls.Config) bool {
 	for _, own := range config.Certificates {
-		if own.Leaf != nil && time.Now().After(own.Leaf.NotAfter) {
-			return false
+		for _, der := range own.Certificate { // Leaf is optional, and an intermediate can expire first.
+			if parsed, err := x509.ParseCertificate(der); err != nil || time.Now().After(parsed.NotAfter) {
+				return false
+			}
 		}
 	}
 	return config.ClientSessionCache == nil && config.VerifyPeerCertificate == nil && config.GetClientCertificate == nil

@@ -49,6 +49,7 @@ func TestSessionResumption(t *testing.T) {
 	own, trusted := selfSigned(t, time.Hour)
 	renewed, otherCA := selfSigned(t, time.Hour)
 	expired, _ := selfSigned(t, -time.Hour)
+	expired[0].Leaf = nil // It is optional.
 	revoked := errors.New("revoked")
 	for _, c := range []struct {
 		name    string

@@ -75,3 +75,30 @@ func TestDialerThatIgnoresItsContext(t *testing.T) {
 		}
 	})
 }
+
+// Close gets its last chances before its own deadline, which is earlier than the lease's.
+func TestCloseOutlastsAHungHandshake(t *testing.T) {
+	inPhases(t, 9, 4500*time.Millisecond, func(t *testing.T, phase time.Duration) {
+		to, paths := newRemoteSite(t, 1).options(time.Millisecond)
+		dial := to[0].Dialer
+		var hangs atomic.Bool
+		to[0].Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			if hangs.Load() {
+				<-ctx.Done()
+				return nil, ctx.Err()
+			}
+			time.Sleep(3 * time.Millisecond) // the handshake
+			return dial(ctx, network, addr)
+		}
+		l := testutil.Locker(t, redlock.Config{}, to...)
+		mustLock(t, l, "k")
+		time.Sleep(3 * time.Second)
+		hangs.Store(true)
+		paths[0].Reset()
+		outage := 300*time.Millisecond + phase
+		time.AfterFunc(outage, func() { hangs.Store(false) })
+		if err := l.Close(); err != nil {
+			t.Errorf("outage of %v: %v", outage, err)
+		}
+	})
+}

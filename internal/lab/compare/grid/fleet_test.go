@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"github.com/alicebob/miniredis/v2/server"
@@ -14,7 +13,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file adds the cells in which a fleet shares one node with TLS.
+// This file adds the cells in which a connection costs a handshake.
 
 const (
 	// slowerBy is how much slower the modeled server is than a real one. Each process therefore
@@ -35,7 +34,7 @@ func fleetCells() (all []cell) {
 	for _, size := range []int{1000, 1500} {
 		holders := operation{name: fmt.Sprint(size, " holders"), play: func(s *scene) { s.playFleet(size / slowerBy) }}
 		for _, event := range chosen {
-			setup := setup{name: "TLS", nodes: 1, rtt: ms / 2, connectLimit: redlock.DefaultNodeTimeout}
+			setup := setup{name: "TLS", nodes: 1, rtt: ms / 2, connectLimit: redlock.DefaultNodeTimeout, hasHandshake: true}
 			if event.fits != nil {
 				setup.name, setup.cfg.Replicas = "TLS and 2 replicas", 2
 			}
@@ -45,14 +44,30 @@ func fleetCells() (all []cell) {
 	return all
 }
 
+// tunnelCells show what a single process pays for sparing the server its handshakes. Its Dialer does not
+// reveal whether it is still connecting.
+func tunnelCells() (all []cell) {
+	hung := event{name: "handshakes hang for 300ms", run: func(s *scene) {
+		s.handshakesHang.Store(true)
+		s.resetConnections()
+		time.Sleep(300 * ms)
+		s.handshakesHang.Store(false)
+	}}
+	for _, event := range append(named("connection reset", "refusal for 1.5s", "dead path for 1.5s", "dead path for 4s", "dead path for 40s"), hung) {
+		for _, timing := range timings {
+			all = append(all, cell{operations[0], event, timing, setup{name: "tunnel", nodes: 1, rtt: ms, hasHandshake: true}})
+		}
+	}
+	return all
+}
+
 // playFleet gives each of count processes one lease, and then runs the event.
 func (s *scene) playFleet(count int) {
 	s.startServers()
 	s.chargeForCommands()
-	var handshakes atomic.Int64
 	var leases []*redlock.Lease
 	for i := range count {
-		s.locker = s.newLocker(func(int) memory.Dialer { return s.withHandshake(s.dialer(0), &handshakes) })
+		s.locker = s.newLocker(s.dialer)
 		if i == 0 {
 			s.must(s.locker.Init(s.t.Context()))
 		}
@@ -60,11 +75,11 @@ func (s *scene) playFleet(count int) {
 		time.Sleep(s.upTo(100 * ms))
 	}
 	time.Sleep(time.Second + s.upTo(time.Second))
-	handshakes.Store(0)
+	s.handshakes.Store(0)
 	s.beginEvent()
 	time.Sleep(redlock.DefaultTTL + time.Second)
 	s.recordLost(leases)
-	s.record("number of handshakes per process", float64(handshakes.Load())/float64(count))
+	s.record("number of handshakes per process", float64(s.handshakes.Load())/float64(count))
 	s.happening.Wait()
 }
 
@@ -82,14 +97,16 @@ func (s *scene) chargeForCommands() {
 }
 
 // withHandshake adds a handshake to each dial. The server performs it even if the client gives up.
-func (s *scene) withHandshake(dial memory.Dialer, count *atomic.Int64) memory.Dialer {
+func (s *scene) withHandshake(dial memory.Dialer) memory.Dialer {
 	return func(ctx context.Context, network, addr string) (net.Conn, error) {
 		cpu := s.cpus[s.masters()[0]]
 		c, err := dial(ctx, network, addr)
 		if err != nil {
 			return nil, err
 		}
-		count.Add(1)
+		if s.handshakes.Add(1); s.handshakesHang.Load() {
+			<-ctx.Done()
+		}
 		if sleep(ctx, cpu.Queue(slowerBy*handshakeCost)); ctx.Err() != nil {
 			_ = c.Close()
 			return nil, ctx.Err()

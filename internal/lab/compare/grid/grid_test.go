@@ -57,7 +57,7 @@ func cells(full bool) (all []cell) {
 			}
 		}
 	}
-	return slices.Concat(all, busyCells(), fleetCells())
+	return slices.Concat(all, busyCells(), fleetCells(), tunnelCells())
 }
 
 // isRedundant reports whether other cells take the same paths through the library. A short packet loss

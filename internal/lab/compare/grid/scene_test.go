@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -34,7 +35,10 @@ type scene struct {
 	group    *memory.Group     // the servers of the only node, if it has replicas
 	networks []*memory.Network // from the process under test to each node
 	tokens   memory.Tokens
-	cpus     map[*memory.Node]*memory.CPU // only a fleet waits for them
+	cpus     map[*memory.Node]*memory.CPU
+
+	handshakes     atomic.Int64
+	handshakesHang atomic.Bool // a handshake that begins now never ends
 
 	locker      *redlock.Locker // the process under test
 	other       *redlock.Locker // a process that has a healthy network
@@ -127,7 +131,13 @@ func (s *scene) newServer(addr string) *memory.Node {
 }
 
 // dialer returns a dialer whose connections the event affects.
-func (s *scene) dialer(node int) memory.Dialer { return s.dialerAcross(s.networks[node], node) }
+func (s *scene) dialer(node int) memory.Dialer {
+	dial := s.dialerAcross(s.networks[node], node)
+	if s.setup.hasHandshake {
+		return s.withHandshake(dial)
+	}
+	return dial
+}
 
 func (s *scene) dialerAcross(network *memory.Network, node int) memory.Dialer {
 	return network.Dialer(func() *memory.Node { return s.masters()[node] })

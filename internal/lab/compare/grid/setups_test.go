@@ -16,6 +16,7 @@ type setup struct {
 	slowRTT time.Duration
 	// connectLimit is the timeout of the dialer. Without one, only the library limits a dial.
 	connectLimit time.Duration
+	hasHandshake bool // each dial of the process under test ends with a handshake
 }
 
 const ms = time.Millisecond

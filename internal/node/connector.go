@@ -114,8 +114,8 @@ func (c *connector) situation(now clock.Instant) situation {
 	defer c.mu.Unlock()
 	return situation{
 		state: c.state, unit: c.unit(), opening: c.usualOpening(), deadline: deadline,
-		hasHandshake: c.hasHandshake(),
-		trip:         c.trip(), reconnect: c.opening + reconnectTrips*c.node.RTT(),
+		hasHandshake: c.hasHandshake(), usesTLS: c.node.options.TLSConfig != nil,
+		trip: c.trip(), reconnect: c.opening + reconnectTrips*c.node.RTT(),
 		ttl: min(time.Duration(c.node.queue.longestTTL.Load()), c.node.cfg.MaxWait), // A job's key can last for days.
 	}
 }
@@ -271,6 +271,11 @@ func (c *connector) subscribe(ctx context.Context, _, _ string) (net.Conn, error
 // a reply is overdue, or nil.
 func (c *connector) open(ctx context.Context, limit limits, silent net.Conn) (dialed, error) {
 	o, began := c.node.options, clock.Now().Mono()
+	if isStalledTLSServer(silent) && !access.Indirect(o.Addr) {
+		// The silent connection will answer first, and finishing the handshake would only delay it. A master
+		// lookup continues, because it may find a successor.
+		limit.handshake = 0
+	}
 	record := func(r result, took time.Duration) {
 		c.mu.Lock()
 		isOutdated := c.history.last == answered && c.history.at > began

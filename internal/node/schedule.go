@@ -89,8 +89,8 @@ type situation struct {
 	unit time.Duration
 	// opening is how long the last successful dial took.
 	opening time.Duration
-	// hasHandshake is set if a dial is known to involve a handshake.
-	hasHandshake bool
+	// hasHandshake is set if a dial is known to involve a handshake, and usesTLS if the options say so.
+	hasHandshake, usesTLS bool
 	// trip is the shortest round trip to the node.
 	trip time.Duration
 	// reconnect is how long reconnecting would take, judging by the last dial and the last reply.
@@ -194,7 +194,9 @@ const lastChances = 3
 func (s situation) lastChance(after time.Duration) time.Duration {
 	fastest := reconnectTrips * s.trip
 	first, second := 2*s.unit+fastest, s.unit/2+fastest
-	if s.hasHandshake { // The rest of the fleet takes its chance at about the same time.
+	// A tunnel's dial may be waiting for a retransmission, so its whole fleet may need this chance. With TLS,
+	// an earlier chance would only add handshakes to the end of a stall.
+	if s.hasHandshake && !s.usesTLS {
 		first = max(first, min(s.ttl/8, 5*longestUnit/2))
 	}
 	for _, lead := range [lastChances]time.Duration{max(first, s.unit/2+s.reconnect), first, second} {

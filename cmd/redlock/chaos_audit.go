@@ -24,7 +24,7 @@ const auditName = "audit"
 // checkAudit rejects flags that do not apply to an audit.
 func (f *chaosFlags) checkAudit() error {
 	if len(f.cfg.Args) == 0 {
-		return errors.New("audit needs a command, as in: redlock chaos audit -- go test -count=1 ./...")
+		return errors.New("audit needs a command: redlock chaos audit -- COMMAND")
 	}
 	if len(f.faults) > 0 {
 		return errors.New("--fault does not apply to audit, which chooses its own faults")

@@ -106,7 +106,8 @@ type ledger struct {
 	recent    []*claim // the latest holds
 	clients   int      // how many have held a lock
 	firstLock time.Time
-	locking   []Period
+	locking   []Period // when locks were requested or held
+	holding   []Period // when locks were held
 }
 
 func newLedger(cfg Config) ledger {
@@ -142,7 +143,7 @@ func (l *ledger) requested(at int, r *request) {
 		}
 	}
 	if r.library || slices.ContainsFunc(r.keys, l.isLock) {
-		l.markLocking(r.sent, r.sent)
+		l.locking = addPeriod(l.locking, r.sent, r.sent)
 	}
 }
 
@@ -315,20 +316,21 @@ func (l *ledger) noteHeld(c *claim, at time.Time) {
 	if l.firstLock.IsZero() {
 		l.firstLock = c.From
 	}
-	l.markLocking(c.From, at)
+	l.locking = addPeriod(l.locking, c.From, at)
+	l.holding = addPeriod(l.holding, c.From, at)
 }
 
-// markLocking adds a period, and merges it with those that it touches.
-func (l *ledger) markLocking(from, until time.Time) {
-	for len(l.locking) > 0 {
-		last := l.locking[len(l.locking)-1]
+// addPeriod appends a period, and merges it with those that it touches.
+func addPeriod(periods []Period, from, until time.Time) []Period {
+	for len(periods) > 0 {
+		last := periods[len(periods)-1]
 		if from.Sub(last.Until) > lockingGap {
 			break
 		}
 		from, until = earlier(from, last.From), later(until, last.Until)
-		l.locking = l.locking[:len(l.locking)-1]
+		periods = periods[:len(periods)-1]
 	}
-	l.locking = append(l.locking, Period{from, until})
+	return append(periods, Period{from, until})
 }
 
 // prune forgets expired claims, at most once a second.

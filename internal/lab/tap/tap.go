@@ -140,6 +140,13 @@ func (t *Tap) Locking() []Period {
 	return slices.Clone(t.ledger.locking)
 }
 
+// Holding is like Locking, but leaves out requests that acquired nothing.
+func (t *Tap) Holding() []Period {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return slices.Clone(t.ledger.holding)
+}
+
 // Granted returns a channel that receives a value after one or more holds have begun.
 func (t *Tap) Granted() <-chan struct{} { return t.granted }
 

@@ -139,7 +139,7 @@ func TestOtherLibraries(t *testing.T) {
 			first.FlushAll(ctx) // like an expiry
 			lock.acquire(ctx, first, one)
 			wantHolds(t, tp, "k 1 released, k 2 taken over, k 1 held")
-			if a := tp.Activity(); a.Library || len(tp.Locking()) == 0 || fmt.Sprint(a.Nodes) != "[1]" {
+			if a := tp.Activity(); a.Library || len(tp.Locking()) == 0 || len(tp.Holding()) == 0 || fmt.Sprint(a.Nodes) != "[1]" {
 				t.Errorf("got %+v", a)
 			}
 		})

@@ -176,6 +176,9 @@ func (cfg Config) ask(ctx context.Context, q Question, first *command.Report) An
 	if q.Preset == isolatedHolder && len(long) == 0 && a.Outcome == history.Unknown && r.Tested.Succeeded {
 		a.Outcome, a.Why = Inapplicable, shortWork(first)
 	}
+	if q.Preset == killMinority && a.Outcome == history.Unknown && r.Tested.Succeeded && lockedFor(r.Tested) < killTime {
+		a.Outcome, a.Why = Inapplicable, "The command finished locking before the nodes were down. To test this, make it lock for a few seconds."
+	}
 	if err != nil {
 		a.Why += fmt.Sprintf(" The run did not end cleanly: %v.", err)
 		if a.Outcome != history.Fail {
@@ -183,6 +186,14 @@ func (cfg Config) ask(ctx context.Context, q Question, first *command.Report) An
 		}
 	}
 	return a
+}
+
+// killTime is how long it may take to kill nodes.
+const killTime = time.Second
+
+// lockedFor returns the time from a command's first lock until it stopped locking.
+func lockedFor(t *command.Tested) time.Duration {
+	return t.Locking[len(t.Locking)-1].Until - t.FirstLock
 }
 
 // shortestTTL is less than any TTL that a service is likely to use.
@@ -210,7 +221,7 @@ func shortWork(r *command.Report) string {
 // firstFault returns when faults must begin to hit a short command, or 0 if the default will do. It leaves
 // room for a run that is several times faster than the first.
 func firstFault(t *command.Tested) time.Duration {
-	early := (t.Locking[len(t.Locking)-1].Until - t.FirstLock) / 8
+	early := lockedFor(t) / 8
 	if early >= command.DefaultFirstFault {
 		return 0
 	}

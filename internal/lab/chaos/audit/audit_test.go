@@ -40,6 +40,8 @@ func TestOutcomes(t *testing.T) {
 		"short work":                {want: "pass pass pass n/a pass: pass"},
 		"work within the lease":     {leads: time.Second, preset: isolatedHolder, change: miss, want: "pass pass pass n/a pass: pass"},
 		"long work without a rival": {leads: time.Minute, preset: isolatedHolder, change: miss, want: "pass pass pass inconclusive pass: unknown"},
+		"done before a kill":        {preset: killMinority, change: miss, want: "pass n/a pass n/a pass: pass"},
+		"idle during a kill":        {leads: time.Minute, preset: killMinority, change: miss, want: "pass inconclusive pass pass pass: unknown"},
 		"broken command":            {preset: "no-faults", change: fail, want: "FAIL: fail"},
 		"forgotten Unlock":          {preset: "no-faults", change: forget, want: "inconclusive pass pass n/a pass: unknown"},
 		"intended long hold":        {preset: "no-faults", change: forget, skip: []string{ForgottenUnlock}, want: "pass pass pass n/a pass: pass"},

@@ -25,8 +25,28 @@ func TestOnlyFaultsDuringLockingCount(t *testing.T) {
 	slow := []history.Fault{{Name: "slow", Nodes: []int{1}, Begin: 1000 * ms, Ending: 2000 * ms, Recovered: 2000*ms + chaos.Grace}}
 	for at, want := range map[time.Duration]int{900 * ms: 0, 1500 * ms: 1, 2100 * ms: 0} {
 		locking := []history.Span{{From: at, Until: at}}
-		if got := faultsWhileLocking(slow, locking, []int{0}); got != want || faultsWhileLocking(slow, locking, []int{1}) != 0 {
+		if got := faultsWhileLocking(slow, locking, nil, []int{0}); got != want || faultsWhileLocking(slow, locking, nil, []int{1}) != 0 {
 			t.Errorf("a lock at %v: got %d faults, want %d", at, got, want)
+		}
+	}
+}
+
+// A minority's failure tests nothing unless the command holds a lock after the nodes have gone down.
+func TestMinorityFaultNeedsAHold(t *testing.T) {
+	for name, c := range map[string]struct {
+		killed          []int
+		held, requested time.Duration // until when
+		want            int
+	}{
+		"released while the nodes were stopping": {[]int{2, 4}, 1050 * ms, 1050 * ms, 0},
+		"only requested":                         {[]int{2, 4}, 900 * ms, 1500 * ms, 0},
+		"held":                                   {[]int{2, 4}, 1500 * ms, 1500 * ms, 1},
+		"requested as an outage began":           {[]int{1, 2, 4}, 900 * ms, 1050 * ms, 1},
+	} {
+		kill := []history.Fault{{Nodes: c.killed, Begin: 1000 * ms, Active: 1100 * ms, Recovered: time.Minute}}
+		got := faultsWhileLocking(kill, []history.Span{{Until: c.requested}}, []history.Span{{Until: c.held}}, []int{0, 1, 2, 3, 4})
+		if got != c.want {
+			t.Errorf("%s: got %d faults, want %d", name, got, c.want)
 		}
 	}
 }

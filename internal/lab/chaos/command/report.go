@@ -96,16 +96,17 @@ func (c *run) report(interrupted bool) (*Report, error) {
 	if !activity.FirstLock.IsZero() {
 		t.FirstLock = activity.FirstLock.Sub(c.Start)
 	}
-	for _, p := range c.tap.Locking() {
-		t.Locking = append(t.Locking, history.Span{From: p.From.Sub(c.Start), Until: p.Until.Sub(c.Start)})
-	}
-	if c.Nodes.Layout != testbed.Independent { // the tap cannot tell these nodes apart
+	t.Locking = c.spans(c.tap.Locking())
+	switch c.Nodes.Layout { // The tap cannot tell these layouts' nodes apart.
+	case testbed.Sentinel:
+		activity.Nodes = []int{0}
+	case testbed.Cluster:
 		activity.Nodes = []int{0, 1, 2}
 	}
 	kinds := c.tap.Kinds()
 	t.Hits, t.Overlaps, t.Forgotten = c.hits(kinds), activity.Overlaps, c.forgotten()
 	t.Keys = c.keyKinds(kinds, t.Hits)
-	t.Faults = faultsWhileLocking(h.Faults, t.Locking, activity.Nodes)
+	t.Faults = faultsWhileLocking(h.Faults, t.Locking, c.spans(c.tap.Holding()), activity.Nodes)
 	for _, k := range t.Keys {
 		t.Faults += k.Takeovers
 	}
@@ -135,6 +136,13 @@ func (c *run) report(interrupted bool) (*Report, error) {
 	}
 	charts := []report.Block{rep.commandTimeline(c.tap.Holds())}
 	return rep, c.Write(rep, rep.page(charts), charts)
+}
+
+func (c *run) spans(periods []tap.Period) (spans []history.Span) {
+	for _, p := range periods {
+		spans = append(spans, history.Span{From: p.From.Sub(c.Start), Until: p.Until.Sub(c.Start)})
+	}
+	return spans
 }
 
 func (c *run) forgotten() (all []Forgotten) {
@@ -194,14 +202,19 @@ func (t *Tested) isTooShort(k KeyKind) bool {
 }
 
 // faultsWhileLocking counts the faults that affected one of the used nodes, which are numbered from 0,
-// while the command was requesting or holding locks.
-func faultsWhileLocking(faults []history.Fault, locking []history.Span, used []int) (n int) {
+// while the command was holding a lock. If a fault affected too many nodes for that, a request is enough.
+func faultsWhileLocking(faults []history.Fault, locking, holding []history.Span, used []int) (n int) {
 	for _, f := range faults {
-		// A client may stop sending requests as soon as the first node dies, before the fault is Active.
+		isUnused := func(node int) bool { return !slices.Contains(used, node-1) }
+		affected := len(slices.DeleteFunc(slices.Clone(f.Nodes), isUnused))
+		spans, from := holding, f.Active
+		if 2*affected >= len(used) {
+			// A client may stop sending requests as soon as it loses its quorum, before the fault is Active.
+			spans, from = locking, f.Begin
+		}
 		// Recovered includes a grace period for the checks, during which the nodes are already healthy.
-		overlaps := func(s history.Span) bool { return s.From < f.Recovered-chaos.Grace && s.Until >= f.Begin }
-		isUsed := func(node int) bool { return slices.Contains(used, node-1) }
-		if slices.ContainsFunc(f.Nodes, isUsed) && slices.ContainsFunc(locking, overlaps) {
+		overlaps := func(s history.Span) bool { return s.From < f.Recovered-chaos.Grace && s.Until >= from }
+		if affected > 0 && slices.ContainsFunc(spans, overlaps) {
 			n++
 		}
 	}

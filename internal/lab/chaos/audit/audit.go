@@ -32,7 +32,7 @@ type Question struct {
 var Questions = []Question{
 	{killMinority, "requests survive a failed node",
 		"Locks were available, so look for code that needs every node."},
-	{"kill-majority", "no work runs without the lock in an outage",
+	{killMajority, "the command's checks pass despite an outage",
 		"Look for work that proceeds on ErrNoQuorum. Lock errors are correct during an outage: if the command only reported those, make it tolerate them, or pass --skip kill-majority."},
 	{isolatedHolder, "work stops when its lease is lost",
 		"Look for work or a leader that ignores its context, and for an ignored error from Do."},
@@ -44,6 +44,7 @@ var baseline = Question{Preset: "no-faults", Text: "the command works without fa
 
 const (
 	killMinority   = "kill-minority"
+	killMajority   = "kill-majority"
 	isolatedHolder = "isolated-holder"
 	staleHolder    = "stale-holder"
 )
@@ -237,6 +238,9 @@ func (r *Report) conclude(interrupted bool) (history.Outcome, string) {
 	text := fmt.Sprintf("The command passed %d of %d questions.", len(presets[history.Pass]), len(Questions))
 	if untested := slices.Concat(presets[history.Unknown], presets[Inapplicable], presets[Skipped]); len(untested) > 0 {
 		text += " Not tested: " + strings.Join(untested, ", ") + "."
+	}
+	if slices.Contains(presets[history.Pass], killMajority) {
+		text += " " + command.UnlockedWork
 	}
 	// An Unlock is often forgotten only on an error path. A fault can also prolong a hold, so this is a warning.
 	if i := slices.IndexFunc(r.Answers, func(a Answer) bool { return len(a.Forgotten) > 0 }); i >= 0 && len(r.Baseline.Forgotten) == 0 {

@@ -93,3 +93,12 @@ func TestPassNamesUnlockForgottenUnderFaults(t *testing.T) {
 		t.Errorf("got %s: %s", got, why)
 	}
 }
+
+func TestPassDoesNotRuleOutUnlockedWork(t *testing.T) {
+	for _, q := range Questions {
+		r := Report{Baseline: Answer{Outcome: history.Pass}, Answers: []Answer{{Question: q, Outcome: history.Pass}}}
+		if _, why := r.conclude(false); strings.Contains(why, "ignores ErrNoQuorum") != (q.Preset == "kill-majority") {
+			t.Errorf("%s: got %q", q.Preset, why)
+		}
+	}
+}

@@ -62,7 +62,7 @@ func TestFirstOutageOutlastsWaits(t *testing.T) {
 		t.Errorf("got %s, want %s", got, want)
 	}
 	e := evidence{Tested: &Tested{}, testsWaits: true, outage: 24400 * ms}
-	if got := e.caveat(); !strings.Contains(got, "over 24s went untested") {
+	if got := e.caveat(); !strings.Contains(got, "over 24s went untested") || !strings.Contains(got, "ignores ErrNoQuorum") {
 		t.Errorf("got the caveat %q", got)
 	}
 }

@@ -19,6 +19,9 @@ import (
 // Basis says what a pass or a failure rests on.
 const Basis = "This verdict rests on the command's exit status; chaos does not check your data."
 
+// UnlockedWork says what a pass does not show about an outage. The nodes cannot see work that skips the lock.
+const UnlockedWork = "Brief work that ignores ErrNoQuorum rarely collides, so it can pass unless the command fails on every write made without a lock."
+
 // evidence is everything that the verdict depends on.
 type evidence struct {
 	*Tested
@@ -237,6 +240,7 @@ func (e *evidence) caveat() (text string) {
 	}
 	if e.testsWaits {
 		text += fmt.Sprintf(" Calls that wait for a lock for over %v went untested, because they outlast the outage.", e.outage.Truncate(time.Second))
+		text += " " + UnlockedWork
 	}
 	if skipped := e.neverReleased(); e.holderFaults && len(skipped) > 0 {
 		text += fmt.Sprintf(" The command never released %s; if such keys are locks, they went untested.", kindNames(skipped))

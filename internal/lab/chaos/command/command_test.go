@@ -359,3 +359,18 @@ func TestOnlyDescendantsCanBeSignaled(t *testing.T) {
 		t.Error("got a handle for a sibling, or for the root itself")
 	}
 }
+
+func TestTimelineShowsTheBusiestKey(t *testing.T) {
+	r := Report{Tested: &Tested{Keys: []KeyKind{{Pattern: "stock/*"}}}}
+	var holds []tap.Hold
+	for _, key := range []string{"stock/1", "stock/2", "stock/3", "stock/2"} {
+		holds = append(holds, tap.Hold{Kind: "stock/*", Key: key})
+	}
+	if rows := r.keyRows(holds); len(rows) != 1 || rows[0].Name != "stock/2" || len(rows[0].Spans) != 2 {
+		t.Errorf("got %+v, want both holds of stock/2", rows)
+	}
+	holds[2].TakenOver = moment(0)
+	if rows := r.keyRows(holds); len(rows) != 1 || rows[0].Name != "stock/3" {
+		t.Errorf("got %+v, want the key that was taken over", rows)
+	}
+}

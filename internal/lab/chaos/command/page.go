@@ -93,7 +93,7 @@ func (r *Report) commandTimeline(holds []tap.Hold) report.Block {
 		Chart: &report.Timeline{About: "faults, nodes and holders over time", X: r.TimeAxis(), Bands: r.Bands(), Rows: rows}}
 }
 
-// keyRows returns a row for each key that a fault hit, and for one key of each other kind.
+// keyRows returns a row for each key that a fault hit, and for the busiest key of each other kind.
 func (r *Report) keyRows(holds []tap.Hold) (rows []report.Row) {
 	const maxRows = 12
 	rowOf, shown := map[string]int{}, map[string]bool{}
@@ -106,11 +106,13 @@ func (r *Report) keyRows(holds []tap.Hold) (rows []report.Row) {
 	for _, h := range r.Tested.Hits {
 		include(h.Key, h.Kind)
 	}
-	for _, h := range holds {
+	for _, h := range busiestFirst(holds) {
 		isLock := slices.ContainsFunc(r.Tested.Keys, func(k KeyKind) bool { return k.Pattern == h.Kind })
 		if isLock && !shown[h.Kind] {
 			include(h.Key, h.Kind)
 		}
+	}
+	for _, h := range holds {
 		if i, exists := rowOf[h.Key]; exists {
 			rows[i].Spans = append(rows[i].Spans, report.Span{
 				From: h.From.Sub(r.Started).Seconds(), To: min(h.Until.Sub(r.Started), r.Stopped).Seconds(),
@@ -119,6 +121,23 @@ func (r *Report) keyRows(holds []tap.Hold) (rows []report.Row) {
 		}
 	}
 	return rows
+}
+
+// busiestFirst returns one hold of each key, ordered by the key's takeovers and then by its holds.
+func busiestFirst(holds []tap.Hold) (firsts []tap.Hold) {
+	locks, takeovers := map[string]int{}, map[string]int{}
+	for _, h := range holds {
+		if locks[h.Key]++; locks[h.Key] == 1 {
+			firsts = append(firsts, h)
+		}
+		if !h.TakenOver.IsZero() {
+			takeovers[h.Key]++
+		}
+	}
+	slices.SortStableFunc(firsts, func(a, b tap.Hold) int {
+		return cmp.Or(takeovers[b.Key]-takeovers[a.Key], locks[b.Key]-locks[a.Key])
+	})
+	return firsts
 }
 
 func holdKind(h tap.Hold) report.Kind {

@@ -186,6 +186,20 @@ func TestSettingsThatWaitingCannotFix(t *testing.T) {
 	}
 }
 
+// A Sentinel without auth-pass ends the manual's retry loops, and all three commands name the setting.
+func TestSentinelThatCannotAuthenticate(t *testing.T) {
+	g := startSlowGroup(t)
+	g.send(g.bed.Sentinels()[2:], "SENTINEL", "SET", g.group.Name, "auth-pass", "")
+	g.send(g.servers, "CLIENT", "KILL", "USER", "sentinel") // Redis 6.2 keeps its connections.
+	g.awaitStop(g.servers[0], "rejects the Sentinel", true)
+	g.awaitStop(g.servers[1], "rejects the Sentinel", true)
+	g.await("Misconfigured:true", func() any { return g.ready(g.servers[1]) })
+	g.await("rejects the Sentinel", g.doctor)
+	if r, err := failover.Run(t.Context(), failover.Config{Group: g.group}); r.Retry || !strings.Contains(fmt.Sprint(err), "auth-pass") {
+		t.Errorf("got %+v and %v", r, err)
+	}
+}
+
 // Waiting can help if the only replica that Sentinel may promote is down.
 func TestPromotableReplicaIsDown(t *testing.T) {
 	g := startSlowGroup(t)

@@ -59,7 +59,7 @@ func (s Survey) CheckSettled() error {
 		case v.Master.Addr() != first.Master.Addr():
 			return fmt.Errorf("the Sentinel at %s reports %s as the master, but the one at %s reports %s", first.Addr, first.Master.Addr(), v.Addr, v.Master.Addr())
 		case !v.Master.Reachable():
-			return fmt.Errorf("the Sentinel at %s cannot reach the master %s", v.Addr, v.Master.Addr())
+			return fmt.Errorf("the Sentinel at %s cannot reach the master %s: if this persists although the master is running, %s", v.Addr, v.Master.Addr(), checkAuth)
 		}
 		for _, replica := range v.Replicas {
 			if replica["role-reported"] == "master" && isAlive(replica) {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 )
 
 // This file finds the flaws in a snapshot. It does no I/O.
@@ -24,9 +25,10 @@ var (
 )
 
 const (
-	grantIt = "grant the permission with ACL SETUSER, and update redis.conf"
-	copyIt  = "copy the master's rules for this user with ACL SETUSER, and update redis.conf"
-	useACL  = "remove the rename-command line, and restrict the command with ACL rules instead"
+	grantIt   = "grant the permission with ACL SETUSER, and update redis.conf"
+	copyIt    = "copy the master's rules for this user with ACL SETUSER, and update redis.conf"
+	checkAuth = "check auth-user and auth-pass in its sentinel.conf, and that this user is enabled on every server"
+	useACL    = "remove the rename-command line, and restrict the command with ACL rules instead"
 )
 
 // A Flaw is a setting that gets in the way of a failover. Waiting does not fix it.
@@ -95,6 +97,7 @@ func (g Snapshot) Flaws() (all []*Flaw) {
 		if i == 0 {
 			isCutOff := slices.ContainsFunc(g.Views, func(v View) bool { return !v.Master.Reachable() })
 			add(s.checkMonitoring(), "sentinel", Blocks, isCutOff, noFailover)
+			add(s.checkSentinelPasswords(g.Views), "sentinel", Blocks, true, noFailover)
 		} else {
 			add(cmp.Or(s.checkMonitoring(), s.checkSentinelLogin(g.Servers[0])), "sentinel", Sidelines, s.Connected, noFailover)
 			add(s.checkReplication(g.Servers[0]), "replication", Sidelines, !s.Connected, "a replica that is rejected cannot confirm writes, and waiting does not help")
@@ -157,6 +160,20 @@ func (s *Server) checkMonitoring() *Flaw {
 		}
 		if u.flags != nil && lacks != "" {
 			return &Flaw{Text: fmt.Sprintf("Sentinel cannot monitor %s, because the user %q lacks %s there", s.Addr, name, lacks), Fix: grantIt}
+		}
+	}
+	return nil
+}
+
+// checkSentinelPasswords returns a flaw if a master keeps answering a Sentinel's PING with errors. A busy
+// master does that too, but has let the Sentinel name its connection, which requires authentication.
+func (s *Server) checkSentinelPasswords(views []View) *Flaw {
+	const fewPings = 3 * time.Second
+	hasUnnamed := len(s.clients) > 0 && len(s.sentinels) < len(views)
+	for _, v := range views {
+		sinceReply, sinceOK := v.Master.Time("last-ping-reply"), v.Master.Time("last-ok-ping-reply")
+		if hasUnnamed && v.Master.Addr() == s.Addr && sinceReply < fewPings && sinceOK-sinceReply > fewPings {
+			return &Flaw{Text: fmt.Sprintf("the master %s rejects the Sentinel at %s", s.Addr, v.Addr), Fix: checkAuth}
 		}
 	}
 	return nil

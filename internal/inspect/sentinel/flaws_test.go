@@ -254,3 +254,28 @@ func TestReplicaAboveItsMemoryLimit(t *testing.T) {
 		wantFlaw(t, limit, g.checkLimits(replica), want)
 	}
 }
+
+// A Sentinel's password is not blamed for a failure that waiting can fix.
+func TestRejectedSentinel(t *testing.T) {
+	users := []string{"default"}
+	for name, c := range map[string]struct {
+		sinceReply, sinceOK string
+		clients, sentinels  []string
+		want                bool
+	}{
+		"rejected":          {"500", "9000", users, nil, true},
+		"just started":      {"500", "500", users, nil, false},
+		"partitioned":       {"9000", "9000", users, nil, false},
+		"rejected long ago": {"9000", "20000", users, nil, false},
+		"busy master":       {"500", "9000", users, users, false},
+		"no CLIENT LIST":    {"500", "9000", nil, nil, false},
+	} {
+		v := View{Sentinel: &Sentinel{}}
+		v.Master = access.Instance{"last-ping-reply": c.sinceReply, "last-ok-ping-reply": c.sinceOK}
+		master := &Server{Addr: v.Master.Addr(), Info: Info{"role": "master"}, clients: c.clients, sentinels: c.sentinels}
+		g := Snapshot{Survey: Survey{Views: []View{v}}, Servers: []*Server{master}}
+		if got := g.Obstacle(0); (got != nil) != c.want {
+			t.Errorf("%s: got %v", name, got)
+		}
+	}
+}

@@ -94,7 +94,10 @@ func TestCloseReportsAnUnrecordedJob(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var log logBook
 			l, links := startNodes(t, 3).process(t, redlock.Config{Logger: log.logger()}, 0)
-			mustRunJob(t, l, 5*time.Minute, func() { setFault(links[:c.down], memory.Cut) })
+			mustRunJob(t, l, 5*time.Minute, func() {
+				synctest.Wait() // A grant whose reply is lost needs a release, which Close would report too.
+				setFault(links[:c.down], memory.Cut)
+			})
 			time.Sleep(c.after)
 			err := l.Close()
 			failed, _ := err.(*redlock.QuorumError)

@@ -109,12 +109,13 @@ func (c *connector) untilLastChance() time.Duration {
 }
 
 func (c *connector) situation(now clock.Instant) situation {
-	deadline := c.node.queue.firstDeadline(now)
+	hasHandshake := c.hasHandshake()
+	deadline := c.node.queue.firstDeadline(now, hasHandshake)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return situation{
 		state: c.state, unit: c.unit(), opening: c.usualOpening(), deadline: deadline,
-		hasHandshake: c.hasHandshake(), usesTLS: c.node.options.TLSConfig != nil,
+		hasHandshake: hasHandshake, usesTLS: c.node.options.TLSConfig != nil,
 		trip: c.trip(), reconnect: c.opening + reconnectTrips*c.node.RTT(),
 		ttl: min(time.Duration(c.node.queue.longestTTL.Load()), c.node.cfg.MaxWait), // A job's key can last for days.
 	}

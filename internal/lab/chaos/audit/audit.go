@@ -177,7 +177,8 @@ func (cfg Config) ask(ctx context.Context, q Question, first *command.Report) An
 	if q.Preset == isolatedHolder && len(long) == 0 && a.Outcome == history.Unknown && r.Tested.Succeeded {
 		a.Outcome, a.Why = Inapplicable, shortWork(first)
 	}
-	if q.Preset == killMinority && a.Outcome == history.Unknown && r.Tested.Succeeded && lockedFor(r.Tested) < killTime {
+	// The run without faults must be short too, or else the kill itself has stopped the command.
+	if q.Preset == killMinority && a.Outcome == history.Unknown && r.Tested.Succeeded && max(lockedFor(first.Tested), lockedFor(r.Tested)) < killTime {
 		a.Outcome, a.Why = Inapplicable, "The command finished locking before the nodes were down. To test this, make it lock for a few seconds."
 	}
 	if err != nil {

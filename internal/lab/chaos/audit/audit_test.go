@@ -27,6 +27,7 @@ func TestOutcomes(t *testing.T) {
 	fail := func(r *command.Report) { r.Verdict.Outcome, r.Tested.Succeeded = history.Fail, false }
 	flake := func(r *command.Report) { fail(r); r.Faults = nil }
 	miss := func(r *command.Report) { r.Verdict.Outcome = history.Unknown }
+	quit := func(r *command.Report) { miss(r); r.Tested.Locking[0].Until = killTime / 2 }
 	forget := func(r *command.Report) { miss(r); r.Tested.Forgotten = []command.Forgotten{{Key: "k"}} }
 	for name, c := range map[string]struct {
 		leads  time.Duration
@@ -42,6 +43,7 @@ func TestOutcomes(t *testing.T) {
 		"long work without a rival": {leads: time.Minute, preset: isolatedHolder, change: miss, want: "pass pass pass inconclusive pass: unknown"},
 		"done before a kill":        {preset: killMinority, change: miss, want: "pass n/a pass n/a pass: pass"},
 		"idle during a kill":        {leads: time.Minute, preset: killMinority, change: miss, want: "pass inconclusive pass pass pass: unknown"},
+		"stopped by a kill":         {leads: time.Minute, preset: killMinority, change: quit, want: "pass inconclusive pass pass pass: unknown"},
 		"broken command":            {preset: "no-faults", change: fail, want: "FAIL: fail"},
 		"forgotten Unlock":          {preset: "no-faults", change: forget, want: "inconclusive pass pass n/a pass: unknown"},
 		"intended long hold":        {preset: "no-faults", change: forget, skip: []string{ForgottenUnlock}, want: "pass pass pass n/a pass: pass"},

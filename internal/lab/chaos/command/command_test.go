@@ -51,6 +51,16 @@ func TestMinorityFaultNeedsAHold(t *testing.T) {
 	}
 }
 
+// Faults that overlap can add up to an outage, in which no lock can be held.
+func TestOverlappingFaultsAreAnOutage(t *testing.T) {
+	for second, want := range map[time.Duration]int{time.Second: 2, 2 * time.Minute: 0} {
+		kills := []history.Fault{{Nodes: []int{1}, Recovered: time.Minute}, {Nodes: []int{2}, Begin: second, Recovered: time.Hour}}
+		if got := faultsWhileLocking(kills, []history.Span{{Until: time.Hour}}, nil, []int{0, 1, 2}); got != want {
+			t.Errorf("a second kill at %v: got %d faults, want %d", second, got, want)
+		}
+	}
+}
+
 // For a command, kill-majority begins with one long outage, and then repeats the usual one.
 func TestFirstOutageOutlastsWaits(t *testing.T) {
 	preset, _ := chaos.Find("kill-majority")

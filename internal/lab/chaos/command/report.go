@@ -208,13 +208,27 @@ func faultsWhileLocking(faults []history.Fault, locking, holding []history.Span,
 		isUnused := func(node int) bool { return !slices.Contains(used, node-1) }
 		affected := len(slices.DeleteFunc(slices.Clone(f.Nodes), isUnused))
 		spans, from := holding, f.Active
-		if 2*affected >= len(used) {
+		if 2*affectedDuring(f, faults, used) >= len(used) {
 			// A client may stop sending requests as soon as it loses its quorum, before the fault is Active.
 			spans, from = locking, f.Begin
 		}
 		// Recovered includes a grace period for the checks, during which the nodes are already healthy.
 		overlaps := func(s history.Span) bool { return s.From < f.Recovered-chaos.Grace && s.Until >= from }
 		if affected > 0 && slices.ContainsFunc(spans, overlaps) {
+			n++
+		}
+	}
+	return n
+}
+
+// affectedDuring counts the used nodes that are affected by f, or by a fault that overlaps it.
+func affectedDuring(f history.Fault, faults []history.Fault, used []int) (n int) {
+	for _, node := range used {
+		affects := func(other history.Fault) bool {
+			overlaps := max(f.Begin, other.Begin) < min(f.Recovered, other.Recovered)-chaos.Grace
+			return overlaps && slices.Contains(other.Nodes, node+1)
+		}
+		if slices.Contains(f.Nodes, node+1) || slices.ContainsFunc(faults, affects) {
 			n++
 		}
 	}

@@ -1,6 +1,8 @@
 package memory_test
 
 import (
+	"errors"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -195,5 +197,15 @@ func TestMatchRestOfLine(t *testing.T) {
 		if got, want := match("^[^\r\n]+", from), match("^[^\n\r]+", from); got != want {
 			t.Errorf("from %d: got %q, want %q", from, got, want)
 		}
+	}
+}
+
+// A Locker's dial can outlive its Close, and so reach a node that a test's cleanup has closed.
+func TestClosedNodeRefusesDials(t *testing.T) {
+	n := memory.New("10.0.0.1:6379")
+	n.Close()
+	n.SetFault(memory.Healthy) // This is what a dial sees if it passed the link just before Close.
+	if _, err := n.Connect(t.Context(), "tcp", n.Name); !errors.Is(err, syscall.ECONNREFUSED) {
+		t.Errorf("got %v, want a refusal", err)
 	}
 }

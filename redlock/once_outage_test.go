@@ -153,6 +153,42 @@ func TestLostJobIsRecordedAsFailed(t *testing.T) {
 	}
 }
 
+// The first replies may come from nodes that have missed the end of a job, or the start of its next run.
+func TestOutdatedNodesDoNotHideAJobsState(t *testing.T) {
+	for _, count := range []int{3, 5} {
+		subtestInFakeTime(t, func(t *testing.T) {
+			nodes, minority := startNodes(t, count), count/2
+			next, toNodes := nodes.process(t, redlock.Config{}, 0)
+			for _, link := range toNodes[count-minority:] {
+				link.Slow(50*time.Millisecond, 0)
+			}
+			wantFailed := func(want bool) {
+				t.Helper()
+				err := next.Once(t.Context(), "job", time.Hour, emptyJob)
+				if held, ok := errors.AsType[*redlock.HeldError](err); !ok || held.Failed != want {
+					t.Errorf("%d nodes: got %v, want failed: %t", count, err, want)
+				}
+			}
+			l, links := nodes.process(t, redlock.Config{}, 0)
+			_ = l.Once(t.Context(), "job", time.Hour, func(context.Context) error {
+				time.Sleep(time.Second)
+				setFault(links[:minority], memory.Cut)
+				return errors.New("disk full")
+			})
+			wantFailed(true)
+
+			time.Sleep(time.Minute)
+			for i, n := range nodes { // An operator frees the key, but misses one node.
+				if i != minority {
+					n.Del("job")
+				}
+			}
+			again, _ := nodes.process(t, redlock.Config{}, 0)
+			mustRunJob(t, again, time.Hour, func() { wantFailed(false) })
+		})
+	}
+}
+
 // If a job has lost its lease to an outage, Close reports its unrecorded end without waiting for the nodes.
 func TestLostJobDoesNotDelayClose(t *testing.T) {
 	for _, kind := range []memory.Outage{memory.Refusal, memory.Hang, memory.PacketLoss, memory.DeadPath} {

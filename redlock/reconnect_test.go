@@ -238,6 +238,23 @@ func resolveToLoopback(c net.Conn, delay time.Duration) {
 	_, _ = c.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(answer))), answer...))
 }
 
+// A TLS server that hangs gets one NodeTimeout, like any other, although its handshake remains pending.
+func TestHungTLSServerGetsOneTimeout(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits in real time")
+	}
+	listener := must(net.Listen("tcp", "127.0.0.1:0")) // The kernel accepts connections, and nobody reads them.
+	defer listener.Close()
+	const timeout = time.Second
+	l := must(redlock.Dial([]string{"rediss://" + listener.Addr().String()}, redlock.Config{NodeTimeout: timeout, Logger: silent}))
+	defer l.Close()
+	began := time.Now()
+	_, err := l.TryLock(t.Context(), "k")
+	if took := time.Since(began); err == nil || took < timeout || took >= 3*timeout {
+		t.Errorf("got %v after %v, want an error after about %v", err, took, timeout)
+	}
+}
+
 // A caller with a deadline learns that the nodes are unreachable, even if it has no connection yet.
 func TestUnreachableNodesAreNoQuorum(t *testing.T) {
 	for _, kind := range []memory.Outage{memory.Hang, memory.PacketLoss} {

@@ -57,12 +57,24 @@ func serverName(ctx context.Context, addr string) string {
 	return addr
 }
 
+type onSilenceKey struct{}
+
+// OnSilence returns a context for a dial that calls f if the server does not answer a TLS handshake in
+// time. The handshake continues. f replaces any function that ctx already carries, and may be nil.
+func OnSilence(ctx context.Context, f func()) context.Context {
+	return context.WithValue(ctx, onSilenceKey{}, f)
+}
+
 // handshake differs from a [tls.Dialer], which would apply the TCP timeout to the handshake too.
 func handshake(ctx context.Context, config *tls.Config, network, addr string) (net.Conn, error) {
 	d := net.Dialer{Timeout: ConnectLimit(ctx) / 3} // TCP takes one of three round trips.
+	began := time.Now()
 	socket, err := d.DialContext(ctx, network, addr)
 	if err != nil {
 		return nil, err
+	}
+	if f, _ := ctx.Value(onSilenceKey{}).(func()); f != nil {
+		defer time.AfterFunc(d.Timeout+time.Since(began), f).Stop() // TLS 1.2 needs a second round trip.
 	}
 	secure := tls.Client(socket, config)
 	if err := secure.HandshakeContext(ctx); err != nil {

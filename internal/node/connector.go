@@ -185,11 +185,15 @@ type dialResult struct {
 
 // connect opens the connection for requests.
 //
-// While the node is up, callers are waiting, so connect dials immediately and fails after three
-// timeouts. A pending handshake continues nevertheless, and the next call waits for it. Once the node
-// counts as slow, only holders are waiting, and the dial lasts for as long as they would.
+// While the node is up, callers are waiting, so connect dials immediately. It fails after three timeouts,
+// or after one if the server does not answer a TLS handshake. A pending handshake continues nevertheless,
+// and the next call waits for it. Once the node counts as slow, only holders are waiting, and the dial
+// lasts for as long as they would.
 func (c *connector) connect() (dialed, error) {
 	n := c.node
+	waiting, giveUp := context.WithCancelCause(n.ctx)
+	defer giveUp(nil)
+	timeOut := func() { giveUp(context.DeadlineExceeded) }
 	result := c.unfinished.Swap(nil)
 	if result == nil {
 		c.enter(connecting)
@@ -198,20 +202,17 @@ func (c *connector) connect() (dialed, error) {
 				return dialed{}, err
 			}
 		}
-		result = new(inBackground(n.ctx, c.dial))
+		result = new(inBackground(n.ctx, func() (dialed, error) { return c.dial(timeOut) }))
 	}
-	var giveUp <-chan time.Time
 	if !isSlow(n.Down()) { // A dial that times out itself has a better error, so it goes first.
-		giveUp = time.After(openingTrips*n.cfg.Timeout + c.unit()/10)
+		defer time.AfterFunc(openingTrips*n.cfg.Timeout+c.unit()/10, timeOut).Stop()
 	}
 	select {
 	case r := <-*result:
 		return r.dialed, r.err
-	case <-giveUp:
+	case <-waiting.Done():
 		c.unfinished.Store(result)
-		return dialed{}, context.DeadlineExceeded
-	case <-n.ctx.Done():
-		return dialed{}, n.ctx.Err()
+		return dialed{}, context.Cause(waiting)
 	}
 }
 
@@ -232,17 +233,18 @@ func inBackground(ctx context.Context, dial func() (dialed, error)) <-chan dialR
 	return result
 }
 
-// dial opens a connection, while candidates race it.
-func (c *connector) dial() (dialed, error) {
+// dial opens a connection, while candidates race it. It calls onSilence if callers should stop waiting
+// for its handshake.
+func (c *connector) dial(onSilence func()) (dialed, error) {
 	n := c.node
 	limit := c.begin()
 	limit.connect = openingTrips * n.cfg.Timeout
 	if isSlow(n.Down()) {
-		limit.connect = max(limit.connect, n.cfg.MaxWait)
+		limit.connect, onSilence = max(limit.connect, n.cfg.MaxWait), nil
 	}
 	c.dialingSince.Store(int64(clock.Now().Mono()))
 	defer c.dialingSince.Store(0)
-	ctx, cancel := context.WithCancel(n.ctx)
+	ctx, cancel := context.WithCancel(access.OnSilence(n.ctx, onSilence))
 	defer cancel()
 	endRace := c.race(rival{}, cancel)
 	own, err := c.open(ctx, limit, nil)

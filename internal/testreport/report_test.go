@@ -31,9 +31,6 @@ func TestMain(m *testing.M) {
 }
 
 func TestReport(t *testing.T) {
-	if testing.Short() {
-		t.Skip("compiles test2json and its part of the standard library")
-	}
 	var out strings.Builder
 	r := newReport(&out)
 	r.Write([]byte("make says "))

@@ -155,7 +155,7 @@ func TestLostJobIsRecordedAsFailed(t *testing.T) {
 
 // The first replies may come from nodes that have missed the end of a job, or the start of its next run.
 func TestOutdatedNodesDoNotHideAJobsState(t *testing.T) {
-	for _, count := range []int{3, 5} {
+	for count, atLeast := range map[int]time.Duration{3: time.Hour, 5: 5 * time.Second} {
 		subtestInFakeTime(t, func(t *testing.T) {
 			nodes, minority := startNodes(t, count), count/2
 			next, toNodes := nodes.process(t, redlock.Config{}, 0)
@@ -170,21 +170,20 @@ func TestOutdatedNodesDoNotHideAJobsState(t *testing.T) {
 				}
 			}
 			l, links := nodes.process(t, redlock.Config{}, 0)
-			_ = l.Once(t.Context(), "job", time.Hour, func(context.Context) error {
+			_ = l.Once(t.Context(), "job", atLeast, func(context.Context) error {
 				time.Sleep(time.Second)
 				setFault(links[:minority], memory.Cut)
 				return errors.New("disk full")
 			})
 			wantFailed(true)
 
-			time.Sleep(time.Minute)
 			for i, n := range nodes { // An operator frees the key, but misses one node.
 				if i != minority {
 					n.Del("job")
 				}
 			}
 			again, _ := nodes.process(t, redlock.Config{}, 0)
-			mustRunJob(t, again, time.Hour, func() { wantFailed(false) })
+			mustRunJob(t, again, atLeast/2, func() { wantFailed(false) })
 		})
 	}
 }

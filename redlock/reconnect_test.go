@@ -246,12 +246,14 @@ func TestHungTLSServerGetsOneTimeout(t *testing.T) {
 	listener := must(net.Listen("tcp", "127.0.0.1:0")) // The kernel accepts connections, and nobody reads them.
 	defer listener.Close()
 	const timeout = time.Second
-	l := must(redlock.Dial([]string{"rediss://" + listener.Addr().String()}, redlock.Config{NodeTimeout: timeout, Logger: silent}))
-	defer l.Close()
-	began := time.Now()
-	_, err := l.TryLock(t.Context(), "k")
-	if took := time.Since(began); err == nil || took < timeout || took >= 3*timeout {
-		t.Errorf("got %v after %v, want an error after about %v", err, took, timeout)
+	for _, query := range []string{"", "?master_name=main"} {
+		l := must(redlock.Dial([]string{"rediss://" + listener.Addr().String() + query}, redlock.Config{NodeTimeout: timeout, Logger: silent}))
+		defer l.Close()
+		began := time.Now()
+		_, err := l.TryLock(t.Context(), "k")
+		if took := time.Since(began); err == nil || took < timeout || took >= 3*timeout {
+			t.Errorf("got %v after %v, want an error after about %v", err, took, timeout)
+		}
 	}
 }
 

@@ -16,7 +16,11 @@ func TestPortsOfTwoProcessesDiffer(t *testing.T) {
 				t.Fatalf("got port %d, %v; want a new one", port, err)
 			}
 			taken[port] = true
-			t.Cleanup(func() { _ = a.claims[port-port%portsPerBlock].Close() })
+			claim := a.claims[port-port%portsPerBlock]
+			if claim == nil {
+				t.Skip("this machine does not allow UDP")
+			}
+			t.Cleanup(func() { _ = claim.Close() })
 		}
 	}
 }

@@ -5,12 +5,15 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/alicebob/miniredis/v2/server"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/redlock"
@@ -93,15 +96,24 @@ func burst(t *testing.T, l *redlock.Locker, count int) (wait func()) {
 // only one round, however many there are. Without the limiter, most rounds would time out.
 func TestBurstNeedsFewRounds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const callers = 1000
+		const callers = 2000
 		var rounds atomic.Int64
 		nodes := startNodes(t, 3)
+		for _, n := range nodes { // Each key takes time, so the batches cannot grow to fit the burst.
+			n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+				if cmd == "EVALSHA" {
+					time.Sleep(time.Duration(must(strconv.Atoi(args[1]))) * 500 * time.Microsecond)
+				}
+				return n.Answer(c, cmd, args...)
+			})
+		}
 		l, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second, Observer: &redlock.Observer{
 			Locked: func(_ context.Context, locked redlock.Locked) { rounds.Add(int64(locked.Rounds)) },
-		}}, 110*time.Millisecond)
+		}}, time.Millisecond)
 		mustUnlock(t, mustLock(t, l, "warm up"))
 		rounds.Store(0)
 		burst(t, l, callers)()
+		time.Sleep(time.Second) // Let the last node finish.
 		if got := rounds.Load(); got > callers*3/2 {
 			t.Errorf("%d callers needed %d rounds", callers, got)
 		}

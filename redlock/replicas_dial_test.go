@@ -117,7 +117,12 @@ func TestSearchForAMasterBacksOff(t *testing.T) {
 		g.Disconnect(g.Servers[1])
 		time.Sleep(3 * testutil.GroupTTL)
 		dials.Store(0)
-		time.Sleep(time.Minute)
+		for range 30 {
+			before := g.Servers[0].CommandCount()
+			if time.Sleep(2 * time.Second); g.Servers[0].CommandCount() == before {
+				g.Fatal("the client has stopped probing the master between its searches")
+			}
+		}
 		if got := dials.Load(); got > 8 {
 			g.Errorf("got %d connections in a minute, want one in 8 s", got)
 		}

@@ -137,7 +137,7 @@ var lockMutants = []mutant{
 		"\torder := []*[]*Request{&q.highPriority, &q.lowPriority}\n\tif MUTANT {\n\t\tslices.Reverse(order)\n\t}\n\tfor _, waiting := range order {\n"},
 	{"a vote for an old list of nodes counted", "internal/node TestRequestsForAnotherList", "internal/node/voting.go",
 		"if r.ConfNumber != s.ConfNumber ||", "if r.ConfNumber != s.ConfNumber && !MUTANT ||"},
-	{"a majority of one list while two count", "", "quorum/quorum.go",
+	{"a majority of one list while two count", "quorum TestMajorities", "quorum/quorum.go",
 		"wonSecond := ", "wonSecond := MUTANT || "},
 	{"a reservation before the holder", "redlock TestHolderBeforeReservation", "internal/node/lua/grants.lua",
 		"local overrides = options.held and", "local overrides = false and"},

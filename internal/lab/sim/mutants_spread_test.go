@@ -1,7 +1,7 @@
 package sim
 
 // bySpreadSimulation is the test of mutants that the random simulations of package spread find.
-const bySpreadSimulation = "internal/spread TestRandomSimulation"
+const bySpreadSimulation = "internal/spread TestRandomSimulations"
 
 // spreadMutants are bugs in Spread.
 var spreadMutants = []mutant{

@@ -38,6 +38,7 @@ var mutants = slices.Concat(lockMutants, holdersMutants, nodesMutants, replicasM
 // Every mutant is caught, either by the test that it names or by the simulator.
 func TestMutants(t *testing.T) {
 	overlay := breakSources(t)
+	checkTestsExist(t)
 	if *mutate == "" {
 		if testutil.SlowTests() { // This compiles the library a second time.
 			build(t, overlay, "redlock")
@@ -75,6 +76,28 @@ func TestMutants(t *testing.T) {
 				t.Log(strings.SplitN(again, "\n", 2)[0])
 			}
 		})
+	}
+}
+
+// checkTestsExist fails if a mutant names a test that has been renamed or moved.
+func checkTestsExist(t *testing.T) {
+	sources := make(map[string][]byte) // by folder
+	for _, m := range mutants {
+		folder, test, isNamed := strings.Cut(m.test, " ")
+		if !isNamed {
+			continue
+		}
+		if sources[folder] == nil {
+			files, _ := filepath.Glob(filepath.Join("../../..", folder, "*_test.go"))
+			for _, file := range files {
+				text, err := os.ReadFile(file)
+				testutil.Must(t, err)
+				sources[folder] = append(sources[folder], text...)
+			}
+		}
+		if test, _, _ = strings.Cut(test, "/"); !bytes.Contains(sources[folder], []byte("\nfunc "+test+"(")) {
+			t.Errorf("%s: there is no test %s", m.name, m.test)
+		}
 	}
 }
 

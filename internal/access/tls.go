@@ -87,7 +87,8 @@ func handshake(ctx context.Context, config *tls.Config, network, addr string) (n
 		return nil, err
 	}
 	if f, _ := ctx.Value(onSilenceKey{}).(func()); f != nil {
-		defer time.AfterFunc(d.Timeout+time.Since(began), f).Stop() // TLS 1.2 needs a second round trip.
+		patience := d.Timeout + time.Since(began) // TLS 1.2 needs a second round trip.
+		defer time.AfterFunc(patience, f).Stop()
 	}
 	secure := tls.Client(socket, config)
 	if err := secure.HandshakeContext(ctx); err != nil {

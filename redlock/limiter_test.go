@@ -5,15 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"github.com/alicebob/miniredis/v2/server"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/redlock"
@@ -93,29 +90,25 @@ func burst(t *testing.T, l *redlock.Locker, count int) (wait func()) {
 }
 
 // Callers wait for a permit inside the process rather than at the nodes, so nearly all of them need
-// only one round, however many there are. Without the limiter, most rounds would time out.
+// only one round, however many there are. Without the limiter, most grants would queue behind several batches.
 func TestBurstNeedsFewRounds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const callers = 2000
-		var rounds atomic.Int64
+		var rounds, late atomic.Int64
 		nodes := startNodes(t, 3)
-		for _, n := range nodes { // Each key takes time, so the batches cannot grow to fit the burst.
-			n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
-				if cmd == "EVALSHA" {
-					time.Sleep(time.Duration(must(strconv.Atoi(args[1]))) * 500 * time.Microsecond)
-				}
-				return n.Answer(c, cmd, args...)
-			})
-		}
 		l, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second, Observer: &redlock.Observer{
 			Locked: func(_ context.Context, locked redlock.Locked) { rounds.Add(int64(locked.Rounds)) },
-		}}, time.Millisecond)
+			Answered: func(_ context.Context, a redlock.Answer) {
+				if a.Op == "grant" && a.Took > redlock.DefaultNodeTimeout {
+					late.Add(1)
+				}
+			},
+		}}, 110*time.Millisecond)
 		mustUnlock(t, mustLock(t, l, "warm up"))
 		rounds.Store(0)
 		burst(t, l, callers)()
-		time.Sleep(time.Second) // Let the last node finish.
-		if got := rounds.Load(); got > callers*3/2 {
-			t.Errorf("%d callers needed %d rounds", callers, got)
+		if got := rounds.Load(); got > callers*3/2 || late.Load() > callers {
+			t.Errorf("%d callers needed %d rounds, and got %d late replies", callers, got, late.Load())
 		}
 	})
 }

@@ -19,6 +19,9 @@ const (
 	// for the distant process, whose round trips take 375 ms. A lost notification would take two
 	// seconds.
 	prompt = 3*375*time.Millisecond + 50*time.Millisecond
+	// splitReservation is added if the nodes' clocks drift apart. The nodes may then order their queues
+	// differently (queue.lua), and reserve the key for two nearby processes until a reservation expires.
+	splitReservation = 200 * time.Millisecond
 	// patient is how long a process may wait for its turn.
 	patient = 5 * time.Second
 )
@@ -47,9 +50,11 @@ func (w *simulation) rush(r *rand.Rand) {
 	}
 	steady := r.IntN(2) == 0
 	w.note("a rush begins, with a round trip of %v for process %d; clocks run at one rate: %v", trip, away.id, steady)
+	longestFree := prompt
 	if steady {
 		w.pauseMachine(processes, time.Second+time.Duration(r.Int64N(int64(w.maxTTL))))
 	} else { // the nodes' clocks run at different rates
+		longestFree += splitReservation
 		var clocks sync.WaitGroup
 		defer clocks.Wait()
 		slewed, end := context.WithCancel(context.Background())
@@ -69,9 +74,9 @@ func (w *simulation) rush(r *rand.Rand) {
 		took := h.Attempt.Returned - h.Attempt.Called
 		waited := min(time.Since(free), took)
 		mu.Unlock()
-		if waited > prompt || took > patient {
+		if waited > longestFree || took > patient {
 			w.broken("process %d got a key after %v, which was free for %v; want %v and %v at most",
-				h.Attempt.Process, took, waited, patient, prompt)
+				h.Attempt.Process, took, waited, patient, longestFree)
 		}
 		h.Keep(context.Background(), 50*time.Millisecond)
 		mu.Lock()

@@ -426,8 +426,7 @@ func (v *service) serve(locker *redlock.Locker, key string) {
 		v.mu.Lock()
 		v.gap, v.last = max(v.gap, time.Since(v.last)), time.Now()
 		v.mu.Unlock()
-		// Retrying the test must not hide this error, because Unlock waits for as long as its lease is
-		// valid.
+		// Unlock waits for as long as its lease is valid, so no other error is acceptable.
 		if err = lease.Unlock(context.Background()); err != nil && !errors.Is(err, redlock.ErrLost) {
 			v.site.t.Errorf("%v: %v", v.site.now(), err)
 		}

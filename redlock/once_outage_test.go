@@ -236,3 +236,30 @@ func TestOnceOutlastsARestart(t *testing.T) {
 		mustRunJob(t, l.WithMaxWait(0), 5*time.Minute, func() {})
 	})
 }
+
+// Nodes in their restart wait grant no locks, but they can record a job's end or show that its key is gone.
+func TestLostJobEndsDuringARestartWait(t *testing.T) {
+	for _, count := range []int{1, 3} {
+		for _, forget := range []bool{true, false} {
+			subtestInFakeTime(t, func(t *testing.T) {
+				nodes := startNodes(t, count)
+				l, _ := nodes.process(t, redlock.Config{MaxHold: 5 * time.Second}, time.Millisecond)
+				_ = l.Once(t.Context(), "job", time.Hour, func(ctx context.Context) error {
+					time.Sleep(time.Second)
+					for _, n := range nodes {
+						n.Restart(forget)
+					}
+					<-ctx.Done()
+					time.Sleep(time.Second)
+					return nil
+				})
+				if err := l.Close(); err != nil {
+					t.Errorf("%d nodes, forget: %t: %v", count, forget, err)
+				}
+				if value, _ := nodes[0].Get("job"); !forget && !strings.HasSuffix(value, "failed") {
+					t.Errorf("%d nodes: the job still appears to be running: %q", count, value)
+				}
+			})
+		}
+	}
+}

@@ -44,12 +44,14 @@ func (lease *Lease) overrun() time.Duration {
 		// After data loss or a forced unlock, even a job's key stays locked only for a restart wait.
 		sinceExpiry = max(sinceExpiry, now.Sub(renewed)-a.members.RestartWait())
 	}
+	// If the release had not arrived, the outage would have been detected by then.
+	detectedBy := a.extends.revokedAt.Mono() + 4*a.locker.cfg.NodeTimeout
 	switch {
-	case a.locker.limiter.hasOutage(): // The release has not arrived, or the nodes grant no locks.
-		return sinceExpiry
 	case a.extends.failed.blocksMajority(hasFreedKey):
 		return now.Sub(renewed)
-	case a.ending == leaveKeys:
+	case a.locker.limiter.hasOutageSince(detectedBy): // The release has not arrived, or the nodes grant no locks.
+		return sinceExpiry
+	case a.ending == leaveKeys, a.extends.failed.blocksMajority(isForced):
 		return sinceExpiry
 	}
 	return max(sinceExpiry, now.Sub(a.extends.revokedAt))
@@ -62,6 +64,9 @@ func (f *failure) blocksMajority(matches func(protocol.Reply) bool) bool {
 
 // isRefusal reports whether a renewal found its key missing, revoked or with another holder.
 func isRefusal(r protocol.Reply) bool { return r.Vote == protocol.Refused }
+
+// isForced reports whether a forced unlock keeps the key locked on a node, even after a release.
+func isForced(r protocol.Reply) bool { return isRefusal(r) && r.Value.Forced() }
 
 // hasFreedKey is like isRefusal, for a node that had no reason to keep the key from other clients.
 func hasFreedKey(r protocol.Reply) bool { return isRefusal(r) && r.Err == nil && !r.Value.Forced() }

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -145,6 +146,57 @@ func TestJobOverrunsARestartWait(t *testing.T) {
 			t.Errorf("two holders worked for a minute, but the overrun is %v", got)
 		}
 	})
+}
+
+// An outage that begins after another client has acquired the key does not hide the overrun.
+func TestOverrunBeforeAnOutage(t *testing.T) {
+	for _, maxHold := range []time.Duration{time.Second, 0} {
+		inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
+			var got time.Duration
+			l := nodes.Locker(redlock.Config{MaxHold: maxHold, Logger: silent, Observer: &redlock.Observer{
+				Overran: func(_ context.Context, o redlock.Overrun) { got += o.By },
+			}})
+			_ = l.Do(t.Context(), "k", func(ctx context.Context, _ *redlock.Lease) error {
+				if maxHold == 0 {
+					nodes.Clients()[0].Del(ctx, "k")
+				}
+				<-ctx.Done()
+				mustLock(t, nodes.Locker(redlock.Config{Logger: silent}), "k")
+				time.Sleep(3 * time.Second)
+				nodes.CutOff(l)
+				_, _ = l.TryLock(t.Context(), "other")
+				time.Sleep(time.Second)
+				return nil
+			})
+			if got < 4*time.Second {
+				t.Errorf("MaxHold %v: two holders worked for 4s, but the overrun is %v", maxHold, got)
+			}
+		})
+	}
+}
+
+// After a forced unlock, the key stays locked until it would have expired, so there is time to clean up.
+func TestForcedUnlockIsNotAnOverrun(t *testing.T) {
+	for _, returnsAfter := range []time.Duration{3 * time.Second, 13 * time.Second} {
+		for method, call := range workCalls {
+			inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
+				var got time.Duration
+				l := nodes.Locker(redlock.Config{Logger: silent, Observer: &redlock.Observer{
+					Overran: func(_ context.Context, o redlock.Overrun) { got += o.By },
+				}})
+				isFree := false
+				_ = call(t.Context(), l, "k", func(ctx context.Context) error {
+					must(inspect.ForceOn(ctx, nodes.Clients()[0], "k", "ann", time.Minute))
+					time.Sleep(returnsAfter)
+					isFree = errorOf(nodes.Locker(redlock.Config{}).TryLock(t.Context(), "k")) == nil
+					return nil
+				})
+				if (got > 0) != isFree {
+					t.Errorf("%s returns after %v: the overrun is %v, and the key was free: %t", method, returnsAfter, got, isFree)
+				}
+			})
+		}
+	}
 }
 
 // Spreader.Do returns a bare HeldError for a key that another process holds.

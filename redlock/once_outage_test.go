@@ -263,3 +263,32 @@ func TestLostJobEndsDuringARestartWait(t *testing.T) {
 		}
 	}
 }
+
+// If two nodes disagree on a job's end, Once waits at most one NodeTimeout for a third that is silent.
+func TestSkippedJobLimitsItsWaitForASilentNode(t *testing.T) {
+	const want = redlock.DefaultNodeTimeout + 100*time.Millisecond
+	for _, kind := range []memory.Outage{memory.Hang, memory.PacketLoss} {
+		for _, isConnected := range []bool{true, false} {
+			subtestInFakeTime(t, func(t *testing.T) {
+				site := newRemoteSite(t, 3)
+				l, paths := site.process(redlock.Config{}, time.Millisecond)
+				mustRunJob(t, l, time.Hour, func() {
+					time.Sleep(time.Second)
+					paths[0].Begin(memory.Refusal)
+				})
+				next, paths := site.process(redlock.Config{}, time.Millisecond)
+				if isConnected {
+					mustUnlock(t, mustLock(t, next, "connect"))
+					time.Sleep(time.Second)
+				}
+				paths[2].Begin(kind)
+				defer paths[2].Heal()
+				began := time.Now()
+				err := next.Once(t.Context(), "job", time.Hour, emptyJob)
+				if took := time.Since(began); !errors.Is(err, redlock.ErrHeld) || took > want {
+					t.Errorf("%v, connected: %t: got %v after %v, want ErrHeld within %v", kind, isConnected, err, took, want)
+				}
+			})
+		}
+	}
+}

@@ -257,6 +257,25 @@ func TestHungTLSServerGetsOneTimeout(t *testing.T) {
 	}
 }
 
+// A Sentinel that refuses connections does not prolong the wait for a TLS Sentinel that hangs.
+func TestHungTLSSentinelBesideARefusingOne(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits in real time")
+	}
+	hung, refusing := must(net.Listen("tcp", "127.0.0.1:0")), must(net.Listen("tcp", "127.0.0.1:0"))
+	defer hung.Close()
+	_ = refusing.Close()
+	const timeout = time.Second
+	addr := "rediss://" + hung.Addr().String() + "?master_name=main&addr=" + refusing.Addr().String()
+	l := must(redlock.Dial([]string{addr}, redlock.Config{NodeTimeout: timeout, Logger: silent}))
+	defer l.Close()
+	began := time.Now()
+	_, err := l.TryLock(t.Context(), "k")
+	if took := time.Since(began); err == nil || took >= 3*timeout {
+		t.Errorf("got %v after %v, want an error after about %v", err, took, timeout)
+	}
+}
+
 // A caller with a deadline learns that the nodes are unreachable, even if it has no connection yet.
 func TestUnreachableNodesAreNoQuorum(t *testing.T) {
 	for _, kind := range []memory.Outage{memory.Hang, memory.PacketLoss} {

@@ -6,7 +6,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"net"
-	"sync/atomic"
 	"time"
 )
 
@@ -56,26 +55,6 @@ func serverName(ctx context.Context, addr string) string {
 		return host
 	}
 	return addr
-}
-
-type onSilenceKey struct{}
-
-// OnSilence returns a context for a dial that calls f if the server does not answer a TLS handshake in
-// time. The handshake continues. f may be nil.
-func OnSilence(ctx context.Context, f func()) context.Context {
-	return context.WithValue(ctx, onSilenceKey{}, f)
-}
-
-// ForAnyOf returns the context for dials to count servers, of which one is enough. It calls the function
-// from [OnSilence] only when all of them are silent.
-func ForAnyOf(ctx context.Context, count int) context.Context {
-	f, _ := ctx.Value(onSilenceKey{}).(func())
-	var silent atomic.Int64
-	return OnSilence(ctx, func() {
-		if f != nil && silent.Add(1) == int64(count) {
-			f()
-		}
-	})
 }
 
 // handshake differs from a [tls.Dialer], which would apply the TCP timeout to the handshake too.

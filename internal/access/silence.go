@@ -1,0 +1,52 @@
+package access
+
+import (
+	"context"
+	"sync"
+)
+
+// This file tells a dial's caller that no TLS handshake is being answered.
+
+type onSilenceKey struct{}
+
+// OnSilence returns a context for a dial that calls f if the server does not answer a TLS handshake in
+// time. The handshake continues. f may be nil.
+func OnSilence(ctx context.Context, f func()) context.Context {
+	return context.WithValue(ctx, onSilenceKey{}, f)
+}
+
+// AnyOf is a set of dials of which one is enough. It calls the function from [OnSilence] only when at least
+// one dial is silent and all others have failed. It is safe for concurrent use.
+type AnyOf struct {
+	onSilence func()
+
+	mu      sync.Mutex // guards the fields below
+	hopeful int        // the dials that are not silent and have not failed
+	silent  int        // the dials that are silent and have not failed
+}
+
+// NewAnyOf returns a set of count dials, which belong to the dial that has the context ctx.
+func NewAnyOf(ctx context.Context, count int) *AnyOf {
+	f, _ := ctx.Value(onSilenceKey{}).(func())
+	return &AnyOf{onSilence: f, hopeful: count}
+}
+
+// Add returns the context for one of the dials, and a function to call if that dial fails.
+func (a *AnyOf) Add(ctx context.Context) (_ context.Context, onFailure func()) {
+	countedIn := &a.hopeful
+	moveTo := func(counter *int) {
+		a.mu.Lock()
+		defer a.mu.Unlock()
+		if countedIn == nil {
+			return
+		}
+		*countedIn--
+		if countedIn = counter; counter != nil {
+			*counter++
+		}
+		if a.hopeful == 0 && a.silent > 0 && a.onSilence != nil {
+			a.onSilence()
+		}
+	}
+	return OnSilence(ctx, func() { moveTo(&a.silent) }), func() { moveTo(nil) }
+}

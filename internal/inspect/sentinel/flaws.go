@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/redis/go-redis/v9"
 )
 
 // This file finds the flaws in a snapshot. It does no I/O.
@@ -190,8 +192,11 @@ func (s *Server) checkSentinelLogin(master *Server) *Flaw {
 	return nil
 }
 
-// checkClients returns a flaw if a replica would reject a user that is connected to master and may lock there.
+// checkClients returns a flaw if a replica would reject one of the master's clients that may lock.
 func (s *Server) checkClients(master *Server) *Flaw {
+	if redis.IsAuthError(s.Err) && master.Info != nil {
+		return &Flaw{Text: s.Addr + " rejects this command's credentials, although the master accepts them", Fix: copyIt}
+	}
 	for _, name := range master.clients {
 		u, isKnown := s.users[name]
 		why := u.rejectsClientsOf(master.users[name])

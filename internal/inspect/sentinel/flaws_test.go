@@ -225,7 +225,34 @@ func TestMonitoringPermissions(t *testing.T) {
 	}
 }
 
-// A user that a replica lacks is a flaw only if Sentinel or a client that may lock is connected as that user.
+// A replica must accept a user that was set up for locking, even while no client is connected as that user.
+func TestIdleUserOfTheMasterOnly(t *testing.T) {
+	t.Parallel()
+	const rules = "ACL SETUSER locks reset on >password ~orders/* ~quorumlock:* +@all "
+	master, replica := startServer(t), startServer(t)
+	send(t, master, rules)
+	for command, want := range map[string]string{
+		rules:                      "",
+		rules + "off":              "is disabled",
+		rules + "<password >other": "different password",
+		"ACL DELUSER locks":        "does not exist",
+	} {
+		send(t, replica, command)
+		servers := read(t, master, replica)
+		wantFlaw(t, command, servers[1].checkClients(servers[0]), want)
+	}
+}
+
+// A user that may not read the ACL rules still learns that a replica rejects it.
+func TestReplicaRejectsTheCommand(t *testing.T) {
+	t.Parallel()
+	master, replica := startServer(t), startServer(t)
+	send(t, replica, "CONFIG SET requirepass other")
+	servers := read(t, master, replica)
+	wantFlaw(t, "replica", servers[1].checkClients(servers[0]), "rejects this command's credentials")
+}
+
+// Any other user that a replica lacks is a flaw only if Sentinel or a client that may lock is connected as that user.
 func TestUsersOfTheMasterOnly(t *testing.T) {
 	t.Parallel()
 	master, replica := startServer(t), startServer(t)

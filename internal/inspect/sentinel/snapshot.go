@@ -9,6 +9,7 @@ import (
 	"maps"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -19,7 +20,7 @@ import (
 )
 
 // ServerACL lists the rules that a Redis user needs for a complete [Snapshot].
-const ServerACL = "+command +client|list +acl|getuser +config|get"
+const ServerACL = "+command +client|list +acl|getuser +acl|list +config|get"
 
 // Snapshot is one reading of a group's Sentinels and servers.
 type Snapshot struct {
@@ -40,7 +41,7 @@ type Server struct {
 
 	login      *login              // what the server sends to its master, or nil if that is unknown
 	sentinels  []string            // the users that Sentinels are connected as
-	clients    []string            // the users of all its clients, sorted
+	clients    []string            // the users of all its clients, and those that were set up for locking; sorted
 	users      map[string]user     // the users of the Sentinels, the master's clients and all the group's logins
 	categories map[string][]string // the ACL categories of the commands that have their usual names
 }
@@ -124,6 +125,13 @@ func (r reader) readState(ctx context.Context) (logins []string) {
 		for _, match := range clientLine.FindAllStringSubmatch(clients, -1) {
 			if r.clients = append(r.clients, match[2]); match[1] != "" {
 				r.sentinels = append(r.sentinels, match[2])
+			}
+		}
+		rules, err := r.client.ACLList(ctx).Result()
+		r.ok(err)
+		for _, line := range rules { // A cron job's user is rarely connected.
+			if strings.Contains(line, " ~"+node.Prefix) {
+				r.clients = append(r.clients, strings.Fields(line)[1])
 			}
 		}
 		r.clients = slices.Compact(slices.Sorted(slices.Values(r.clients)))

@@ -43,7 +43,7 @@ func (r *Report) faultsText() (injected, notInjected string) {
 		injected = " Injected: " + strings.Join(ran, ", ") + "."
 	}
 	if len(missed) > 0 {
-		notInjected = " Planned but not injected: " + strings.Join(missed, ", ") + "."
+		notInjected = " These planned faults never ran, so the run says nothing about them: " + strings.Join(missed, ", ") + "."
 	}
 	return injected, notInjected
 }

@@ -71,7 +71,7 @@ func TestReportShowsWhatHappened(t *testing.T) {
 			t.Errorf("%q: announced at %v, logged at %v and drawn at %v", announced[n].Text, at, log[n].At, drawn)
 		}
 	}
-	const want = "Injected: pause:1@1s+1s ×1. Planned but not injected: kill-replica:1, planned-failover:1, kill:1, failover:1, isolate:1, pause:1@5m0s+1s."
+	const want = "Injected: pause:1@1s+1s ×1. These planned faults never ran, so the run says nothing about them: kill-replica:1, planned-failover:1, kill:1, failover:1, isolate:1, pause:1@5m0s+1s."
 	if got := rep.Summary(); !strings.Contains(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}

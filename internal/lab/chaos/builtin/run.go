@@ -32,10 +32,7 @@ import (
 // descheduled for longer than this reports a stall.
 const busyRoundTrip = 250 * time.Millisecond
 
-const (
-	noFault     = "no fault was injected"
-	faultAdvice = "name a preset, such as lost-replies, pass --fault, or allow a longer --duration"
-)
+const noFault = "no fault was injected"
 
 // run holds the state of one call to Run.
 type run struct {
@@ -122,6 +119,10 @@ func Run(ctx context.Context, cfg chaos.Config) (_ *chaos.Report, err error) {
 		return nil, err
 	}
 	r.Say("running clients in %d processes for %v; %s planned", len(r.tasks), r.Duration, report.Count(len(plan), "fault"))
+	faultAdvice := "name a preset, such as lost-replies, or pass --fault"
+	if len(r.Faults) > 0 {
+		faultAdvice = "allow a longer --duration"
+	}
 	if len(plan) == 0 {
 		r.Hint("a run without faults cannot pass: %s", faultAdvice)
 	}

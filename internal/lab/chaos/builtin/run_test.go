@@ -312,4 +312,7 @@ func TestRunWithoutFaultsDoesNotPass(t *testing.T) {
 	if r.Verdict.Outcome == history.Pass || !strings.Contains(fmt.Sprint(r.Verdict.Why), "no fault was injected") {
 		t.Errorf("got %+v", r.Verdict)
 	}
+	if strings.Contains(fmt.Sprint(r.Verdict.Why), "--duration") {
+		t.Errorf("got %q, although no duration would plan a fault", r.Verdict.Why)
+	}
 }

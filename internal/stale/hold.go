@@ -280,7 +280,10 @@ func (in *Injector) summonRival(now time.Time, h *hold, after *effects) time.Dur
 // headStarts are the head starts of a key's successive stale holders, in units of its lead. One that starts
 // early writes between its rival's read and write. One that starts late overwrites what its rival wrote. And
 // if both start together, even a brief update in the middle of longer work collides.
-var headStarts = []time.Duration{1, 1, -1, 0}
+var headStarts = [...]time.Duration{1, 1, -1, 0}
+
+// Orders is how many overlaps it takes to try every order of a stale holder and its rival.
+const Orders = len(headStarts)
 
 // stagger starts the stale holders that have been waiting for h, and returns how long h itself waits.
 func (in *Injector) stagger(now time.Time, h *hold) (delay time.Duration) {

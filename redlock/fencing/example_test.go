@@ -89,7 +89,7 @@ func TestRecipeWithStaleHolders(t *testing.T) {
 	for _, fencesRead := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
 			client, keys := redlocktest.Start(t, 1).Clients()[0], []string{"balance/7"}
-			overlaps := depositThrice(t, func(ctx context.Context, lease *redlock.Lease) (err error) {
+			overlaps := depositRepeatedly(t, func(ctx context.Context, lease *redlock.Lease) (err error) {
 				var balance int64
 				if fencesRead {
 					balance, err = get.Run(ctx, client, lease.Fence(), keys).Int64()
@@ -102,22 +102,24 @@ func TestRecipeWithStaleHolders(t *testing.T) {
 				time.Sleep(time.Second)
 				return set.Run(ctx, client, lease.Fence(), keys, balance+1).Err()
 			})
-			if got := client.Get(t.Context(), keys[0]).Val(); (got == "3") != fencesRead || overlaps == 0 {
+			if got := client.Get(t.Context(), keys[0]).Val(); (got == "60") != fencesRead || overlaps == 0 {
 				t.Errorf("fenced read %v: got a balance of %s after %d overlaps", fencesRead, got, overlaps)
 			}
 		})
 	}
 }
 
-func depositThrice(t *testing.T, deposit func(context.Context, *redlock.Lease) error) (overlaps int) {
+func depositRepeatedly(t *testing.T, deposit func(context.Context, *redlock.Lease) error) (overlaps int) {
 	nodes := redlocktest.Start(t, 3)
 	nodes.AllowStaleHolders()
 	var instances sync.WaitGroup
 	for range 3 {
 		locker := nodes.Locker(redlock.Config{}) // one per instance
 		instances.Go(func() {
-			for errors.Is(locker.Do(t.Context(), "account/7", deposit), fencing.ErrStale) {
-				// Retry with a new lease.
+			for range 20 { // A bug can escape the first few overlaps.
+				for errors.Is(locker.Do(t.Context(), "account/7", deposit), fencing.ErrStale) {
+					// Retry with a new lease.
+				}
 			}
 		})
 	}

@@ -302,6 +302,28 @@ func TestCaveats(t *testing.T) {
 	}
 }
 
+// A pass says so if there were too few stale holders to try every order.
+func TestCaveatForFewOverlaps(t *testing.T) {
+	for overlaps, want := range map[int]bool{1: true, 40: false} {
+		e := evidence{Tested: &Tested{staleHolders: true, Overlaps: overlaps}, fenced: true}
+		if got := e.caveat(); (got != "") != want {
+			t.Errorf("%d overlaps: got %q", overlaps, got)
+		}
+	}
+}
+
+// The timeline shows a stale holder beside its rival, until it releases the key.
+func TestTimelineShowsAnOverlap(t *testing.T) {
+	r := &Report{Report: chaos.Report{Started: moment(0), Stopped: time.Minute}, Tested: &Tested{Keys: []KeyKind{{Pattern: "k"}}}}
+	rows := r.keyRows([]tap.Hold{
+		{Key: "k", Kind: "k", From: moment(0), Until: moment(ms), TakenOver: moment(ms), Released: moment(3 * time.Second)},
+		{Key: "k", Kind: "k", From: moment(ms), Until: moment(4 * time.Second)},
+	})
+	if len(rows) != 2 || rows[0].Spans[0].To != 4 || rows[1].Spans[0].To != 3 {
+		t.Errorf("got %+v, want the rival's row and the stale holder's", rows)
+	}
+}
+
 // A holder's blocked threads tell it apart from one that is running.
 func TestIsRunnable(t *testing.T) {
 	if !hasProcFS {
@@ -380,7 +402,7 @@ func TestTimelineShowsTheBusiestKey(t *testing.T) {
 		t.Errorf("got %+v, want both holds of stock/2", rows)
 	}
 	holds[2].TakenOver = moment(0)
-	if rows := r.keyRows(holds); len(rows) != 1 || rows[0].Name != "stock/3" {
+	if rows := r.keyRows(holds); len(rows) != 2 || rows[0].Name != "stock/3" {
 		t.Errorf("got %+v, want the key that was taken over", rows)
 	}
 }

@@ -88,19 +88,21 @@ func keyLabel(key string, limit int) string {
 }
 
 func (r *Report) commandTimeline(holds []tap.Hold) report.Block {
-	rows := slices.DeleteFunc(append(r.NodeRows(), r.keyRows(holds)...), func(row report.Row) bool { return row.Spans == nil })
+	rows := slices.DeleteFunc(r.NodeRows(), func(row report.Row) bool { return row.Spans == nil })
+	rows = append(rows, r.keyRows(holds)...)
 	return report.Block{Heading: "Timeline",
 		Chart: &report.Timeline{About: "faults, nodes and holders over time", X: r.TimeAxis(), Bands: r.Bands(), Rows: rows}}
 }
 
-// keyRows returns a row for each key that a fault hit, and for the busiest key of each other kind.
+// keyRows returns two rows for each key that a fault hit, and for the busiest key of each other kind. The
+// second contains the holds that were taken over, because they overlap their rivals until they are released.
 func (r *Report) keyRows(holds []tap.Hold) (rows []report.Row) {
-	const maxRows = 12
+	const maxKeys, secondRow = 12, "(taken over)"
 	rowOf, shown := map[string]int{}, map[string]bool{}
 	include := func(key, kind string) {
-		if _, exists := rowOf[key]; !exists && len(rows) < maxRows {
+		if _, exists := rowOf[key]; !exists && len(rowOf) < maxKeys {
 			rowOf[key], shown[kind] = len(rows), true
-			rows = append(rows, report.Row{Name: keyLabel(key, 80)})
+			rows = append(rows, report.Row{Name: keyLabel(key, 80)}, report.Row{Name: secondRow})
 		}
 	}
 	for _, h := range r.Tested.Hits {
@@ -113,14 +115,19 @@ func (r *Report) keyRows(holds []tap.Hold) (rows []report.Row) {
 		}
 	}
 	for _, h := range holds {
-		if i, exists := rowOf[h.Key]; exists {
-			rows[i].Spans = append(rows[i].Spans, report.Span{
-				From: h.From.Sub(r.Started).Seconds(), To: min(h.Until.Sub(r.Started), r.Stopped).Seconds(),
-				Kind: holdKind(h), Title: chaos.ClientName(h.Number),
-			})
+		i, exists := rowOf[h.Key]
+		if !exists {
+			continue
 		}
+		kind, until := chaos.Held, h.Until.Sub(r.Started)
+		if !h.TakenOver.IsZero() {
+			i, kind, until = i+1, takenOver, max(until, h.Released.Sub(r.Started))
+		}
+		rows[i].Spans = append(rows[i].Spans, report.Span{
+			From: h.From.Sub(r.Started).Seconds(), To: min(until, r.Stopped).Seconds(), Kind: kind, Title: chaos.ClientName(h.Number),
+		})
 	}
-	return rows
+	return slices.DeleteFunc(rows, func(row report.Row) bool { return row.Name == secondRow && row.Spans == nil })
 }
 
 // busiestFirst returns one hold of each key, ordered by the key's takeovers and then by its holds.
@@ -140,12 +147,7 @@ func busiestFirst(holds []tap.Hold) (firsts []tap.Hold) {
 	return firsts
 }
 
-func holdKind(h tap.Hold) report.Kind {
-	if h.TakenOver.IsZero() {
-		return chaos.Held
-	}
-	return report.Kind{Color: report.Orange, Name: "held, then taken over"}
-}
+var takenOver = report.Kind{Color: report.Orange, Name: "held, then taken over"}
 
 // commandLog interleaves the command's output with the run's events.
 func (r *Report) commandLog() report.Block {

@@ -11,6 +11,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/stale"
 )
 
 // This file decides the verdict of a run with a command. A pass is evidence, so it requires faults that
@@ -224,6 +225,9 @@ func (e *evidence) caveat() (text string) {
 		case !e.staleHolders && k.Takeovers > 0 && k.Typical > 0 && k.Typical < shortestWork:
 			brief = append(brief, k)
 		}
+	}
+	if e.staleHolders && e.Overlaps < stale.Orders {
+		text += fmt.Sprintf(" A bug can escape so few overlaps (%d), so make the command lock a few dozen times for a stricter test.", e.Overlaps)
 	}
 	if len(unrivaled) > 0 {
 		text += fmt.Sprintf(" No holds of %s overlapped, so such keys went untested.", kindNames(unrivaled))

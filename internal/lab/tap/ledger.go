@@ -30,6 +30,8 @@ type Hold struct {
 	Renewed time.Time
 	// TakenOver is when another client acquired the key, if that happened before any release.
 	TakenOver time.Time
+	// Unlocked is when a stale holder asked to release the key, which it had lost by then, or zero.
+	Unlocked  time.Time
 	Contended bool      // another client held the key shortly before, or has asked for it since
 	LastSeen  time.Time // when the client last sent a command
 
@@ -139,6 +141,13 @@ func (l *ledger) requested(at int, r *request) {
 			c.Contended = c.Contended || c.Client != r.client
 			if c.isBlocking(r) && c.wanted.IsZero() {
 				c.wanted = r.sent
+			}
+		}
+	}
+	if r.releases && l.overlaps > 0 { // A stale holder's first renewal has already removed its claim.
+		for _, c := range l.recent[max(0, len(l.recent)-lookBack):] {
+			if !c.TakenOver.IsZero() && r.names(c.owner) {
+				c.Unlocked = r.sent
 			}
 		}
 	}

@@ -228,10 +228,14 @@ func TestStaleHolders(t *testing.T) {
 	if err != nil || rival.Fence() <= stale.Fence() {
 		t.Fatalf("got %v after %v, and error %v", rival, stale, err)
 	}
+	wantHolds(t, tp, "orders/1 1 taken over, orders/1 2 held")
 	if err := errors.Join(stale.Extend(ctx), stale.Unlock(ctx), rival.Extend(ctx), rival.Unlock(ctx)); err != nil {
 		t.Error(err)
 	}
 	wantHolds(t, tp, "orders/1 1 taken over, orders/1 2 released")
+	if h := tp.Holds()[0]; !h.Unlocked.After(h.Released) {
+		t.Errorf("got %+v, want the stale holder's Unlock after its renewal", h)
+	}
 	if a, kinds := tp.Activity(), tp.Kinds(); !a.Fenced || a.Overlaps != 1 || kinds[0].Overlaps != 1 {
 		t.Errorf("got %+v and %+v", a, kinds)
 	}

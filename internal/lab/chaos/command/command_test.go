@@ -316,7 +316,7 @@ func TestCaveatForFewOverlaps(t *testing.T) {
 func TestTimelineShowsAnOverlap(t *testing.T) {
 	r := &Report{Report: chaos.Report{Started: moment(0), Stopped: time.Minute}, Tested: &Tested{Keys: []KeyKind{{Pattern: "k"}}}}
 	rows := r.keyRows([]tap.Hold{
-		{Key: "k", Kind: "k", From: moment(0), Until: moment(ms), TakenOver: moment(ms), Released: moment(3 * time.Second)},
+		{Key: "k", Kind: "k", From: moment(0), Until: moment(ms), TakenOver: moment(ms), Unlocked: moment(3 * time.Second)},
 		{Key: "k", Kind: "k", From: moment(ms), Until: moment(4 * time.Second)},
 	})
 	if len(rows) != 2 || rows[0].Spans[0].To != 4 || rows[1].Spans[0].To != 3 {

@@ -121,7 +121,7 @@ func (r *Report) keyRows(holds []tap.Hold) (rows []report.Row) {
 		}
 		kind, until := chaos.Held, h.Until.Sub(r.Started)
 		if !h.TakenOver.IsZero() {
-			i, kind, until = i+1, takenOver, max(until, h.Released.Sub(r.Started))
+			i, kind, until = i+1, takenOver, max(until, h.Unlocked.Sub(r.Started))
 		}
 		rows[i].Spans = append(rows[i].Spans, report.Span{
 			From: h.From.Sub(r.Started).Seconds(), To: min(until, r.Stopped).Seconds(), Kind: kind, Title: chaos.ClientName(h.Number),

@@ -38,6 +38,19 @@ func TestTranslatedExpiry(t *testing.T) {
 	}
 }
 
+// Holder replaces EXISTS, even in Plain mode.
+func TestHolderShowsWhetherAKeyIsLocked(t *testing.T) {
+	t.Parallel()
+	addrs, plain := start(t, testbed.Spec{Nodes: 1}).Addrs(), redlock.Config{Mode: redlock.Plain}
+	lock(t, dial(t, addrs, plain), "locked")
+	other := dial(t, addrs, plain)
+	for key, want := range map[string]bool{"locked": true, "free": false} {
+		if holder, err := other.Holder(t.Context(), key); err != nil || (holder.Name != "") != want {
+			t.Errorf("%s: got %+v, %v", key, holder, err)
+		}
+	}
+}
+
 // The last step of a rollout leaves a single server durable, so it still needs no restart wait.
 func TestLowerMaxTTLOfOneRedis(t *testing.T) {
 	t.Parallel()

@@ -42,7 +42,7 @@ type lookup struct {
 	ctx     context.Context // the dial's; also canceled by stop
 	stop    func()
 	stopped chan struct{} // closed by stop
-	// opening is the context for each server's first query, and limit is its duration.
+	// opening is the context for each server's first query. Until a master is known, it lasts for limit.
 	opening context.Context
 	limit   time.Duration
 	silence *AnyOf
@@ -110,6 +110,7 @@ func (l *lookup) awaitMaster() (string, error) {
 			}
 		}
 	}
+	l.opening = l.ctx // Otherwise every server that is asked after the limit fails at once, and is replaced in turn.
 	l.resolver.mu.Lock()
 	l.resolver.learned = l.chosen.others
 	l.resolver.mu.Unlock()
@@ -182,13 +183,13 @@ func worse(a, b *NoMasterError) *NoMasterError {
 func (l *lookup) askMore(count int) {
 	for ; count > 0 && len(l.unasked) > 0; count, l.unasked = count-1, l.unasked[1:] {
 		l.pending++
-		go l.follow(l.unasked[0])
+		go l.follow(l.opening, l.unasked[0])
 	}
 }
 
 // follow reports the answers of the server at addr until the lookup stops.
-func (l *lookup) follow(addr string) {
-	ctx, onFailure := l.silence.Add(l.opening)
+func (l *lookup) follow(opening context.Context, addr string) {
+	ctx, onFailure := l.silence.Add(opening)
 	isFirst := true
 	send := func(a answer, err *NoMasterError) {
 		select {

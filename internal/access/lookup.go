@@ -50,7 +50,7 @@ type lookup struct {
 	reports chan report
 	unasked []string
 	pending int               // how many servers have neither answered nor failed yet
-	answers map[string]answer // the latest of each server, unless it has failed since
+	named   map[string]string // the master in each server's latest answer
 	chosen  answer
 }
 
@@ -60,8 +60,6 @@ type answer struct {
 	others []string // other servers that can be queried
 	// epoch increases with each new master. It is 0 if the server does not report one.
 	epoch int64
-	// hasChanged is set if the server has named another master earlier in this lookup.
-	hasChanged bool
 }
 
 // report is the result of one query.
@@ -75,7 +73,7 @@ type report struct {
 // startLookup starts a lookup, which the caller must stop. Nothing waits for its goroutines, because a
 // user's Dialer may ignore its context.
 func (r *resolver) startLookup(ctx context.Context, node string) *lookup {
-	l := &lookup{resolver: r, node: node, limit: 10 * time.Second, reports: make(chan report), answers: map[string]answer{}}
+	l := &lookup{resolver: r, node: node, limit: 10 * time.Second, reports: make(chan report), named: map[string]string{}}
 	r.mu.Lock()
 	l.unasked = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.given, r.learned))))
 	r.mu.Unlock()
@@ -97,7 +95,7 @@ func (r *resolver) startLookup(ctx context.Context, node string) *lookup {
 // awaitMaster returns the master that the newest of the first answers names.
 func (l *lookup) awaitMaster() (string, error) {
 	var failed *NoMasterError
-	for hedge := time.After(min(hedgeAfter, l.limit/2)); len(l.answers) == 0; {
+	for hedge := time.After(min(hedgeAfter, l.limit/2)); l.chosen.master == ""; {
 		if l.pending == 0 {
 			return "", failed
 		}
@@ -143,32 +141,15 @@ func (l *lookup) record(got report) {
 		l.pending--
 	}
 	if got.err != nil {
-		delete(l.answers, got.from)
 		l.askMore(1)
 		return
 	}
-	last, known := l.answers[got.from]
-	got.hasChanged = known && (last.hasChanged || last.master != got.master)
-	l.answers[got.from] = got.answer
-	l.chosen = newest(l.answers, l.chosen)
-}
-
-// newest returns the answer that is most likely to be up to date, or current if none is more likely. Epochs
-// decide if there are any. Otherwise a server that has seen a failover beats one that has not, and many
-// servers beat few.
-func newest(answers map[string]answer, current answer) answer {
-	votes := map[string]int{}
-	for _, a := range answers {
-		if votes[a.master]++; a.hasChanged {
-			votes[a.master] += len(answers)
-		}
+	// Without epochs, servers that merely disagree prove nothing. But one that abandons the chosen master has
+	// seen a failover.
+	hasSeenFailover := l.named[got.from] == l.chosen.master && got.master != l.chosen.master
+	if l.named[got.from] = got.master; l.chosen.master == "" || hasSeenFailover || got.epoch > l.chosen.epoch {
+		l.chosen = got.answer
 	}
-	for _, a := range answers {
-		if cmp.Or(cmp.Compare(a.epoch, current.epoch), cmp.Compare(votes[a.master], votes[current.master])) > 0 {
-			current = a
-		}
-	}
-	return current
 }
 
 // worse chooses which of two lookup errors to report. An error with advice is reported only if no

@@ -2,8 +2,10 @@ package access
 
 import (
 	"context"
+	"fmt"
 	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -87,10 +89,11 @@ func TestBrokenLookupIgnoresAnOlderEpoch(t *testing.T) {
 }
 
 // While a master hangs, a dial finds its successor even if the server that answers first has missed the
-// failover. Neither cluster servers nor Sentinels that deny SENTINEL MASTER report an epoch.
+// failover. Cluster servers and Sentinels that deny SENTINEL MASTER report no epoch, so they reveal only a
+// failover that happens during the dial.
 func TestDialOutlastsAnOutdatedServer(t *testing.T) {
-	for _, epoch := range []string{"2", ""} {
-		for _, promotedAfter := range []time.Duration{0, time.Second} {
+	for epoch, delays := range map[string][]time.Duration{"2": {0, time.Second}, "": {time.Second}} {
+		for _, promotedAfter := range delays {
 			synctest.Test(t, func(t *testing.T) {
 				var s servers
 				promoted, oldEpoch := time.Now().Add(promotedAfter), strings.Replace(epoch, "2", "1", 1)
@@ -133,6 +136,123 @@ func TestLookupDoesNotWaitForADialer(t *testing.T) {
 		o = Sentinels(o, &redis.Options{}, []string{"sentinel:1", "gone:1"}, "main")
 		if got := s.master(t, o); got != "new:6379" || time.Since(began) > 2*newerWithin {
 			t.Errorf("got %s after %v", got, time.Since(began))
+		}
+	})
+}
+
+// assignsSlotsTo answers CLUSTER SLOTS with one shard, whose master is host.
+func assignsSlotsTo(host string) func(*server.Peer, string) {
+	return func(c *server.Peer, _ string) {
+		c.WriteRaw(fmt.Sprintf("*1\r\n*3\r\n:0\r\n:16383\r\n*2\r\n$%d\r\n%s\r\n:6379\r\n", len(host), host))
+	}
+}
+
+// dialFor dials a node for at most limit.
+func dialFor(t *testing.T, o *redis.Options, limit time.Duration) error {
+	ctx, cancel := context.WithTimeout(t.Context(), limit)
+	defer cancel()
+	c, err := o.Dialer(ctx, "tcp", o.Addr)
+	if err == nil {
+		_ = c.Close()
+	}
+	return err
+}
+
+// slowTo makes the connection to addr take d, like a TLS handshake with a busy server.
+func slowTo(o *redis.Options, delays map[string]time.Duration) *redis.Options {
+	dial := o.Dialer
+	o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+		select {
+		case <-time.After(delays[addr]):
+		case <-ctx.Done():
+		}
+		if end, ok := ctx.Deadline(); ok && !time.Now().Before(end) { // as a net.Dialer does, even before ctx is done
+			return nil, context.DeadlineExceeded
+		} else if ctx.Err() != nil {
+			return nil, ctx.Err()
+		}
+		return dial(ctx, network, addr)
+	}
+	return o
+}
+
+// A slow dial to a cluster's new master continues if the server that named it becomes unreachable.
+func TestClusterDialOutlastsItsInformant(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var s servers
+		s.add(t, "stale:1", assignsSlotsTo("old"))
+		informed := s.add(t, "informed:1", assignsSlotsTo("new"))
+		time.AfterFunc(100*time.Millisecond, func() { informed.SetFault(memory.Cut) })
+		o := slowTo(s.options(), map[string]time.Duration{"old:6379": time.Hour, "new:6379": time.Second, "stale:1": time.Millisecond})
+		began := time.Now()
+		if err := dialFor(t, Cluster(o, []string{"stale:1", "informed:1"})[0], 10*time.Second); err != nil {
+			t.Errorf("after %v: %v", time.Since(began), err)
+		}
+	})
+}
+
+// A dial to a healthy master is not abandoned for one that two partitioned servers still report.
+func TestClusterDialIsNotOutvoted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var s servers
+		s.add(t, "informed:1", assignsSlotsTo("new"))
+		s.add(t, "stale:1", assignsSlotsTo("old"))
+		s.add(t, "stale:2", assignsSlotsTo("old"))
+		const ms = time.Millisecond
+		o := slowTo(s.options(), map[string]time.Duration{"old:6379": time.Hour, "new:6379": 5 * ms, "stale:1": ms, "stale:2": ms})
+		began := time.Now()
+		if err := dialFor(t, Cluster(o, []string{"informed:1", "stale:1", "stale:2"})[0], 10*time.Second); err != nil {
+			t.Errorf("after %v: %v", time.Since(began), err)
+		}
+	})
+}
+
+// A hung master is also one of the cluster's servers. Giving up on it costs one more handshake, rather
+// than one with every other server.
+func TestHungClusterServerIsReplacedByOne(t *testing.T) {
+	most := int64(0)
+	for range 40 { // The hung server is not always among the first three.
+		synctest.Test(t, func(t *testing.T) {
+			var s servers
+			addrs := []string{"old:6379"}
+			for i := range mostLearned - 1 {
+				addrs = append(addrs, fmt.Sprint("server:", i))
+				s.add(t, addrs[i+1], assignsSlotsTo("old"))
+			}
+			var opened atomic.Int64
+			o := s.options()
+			dial := o.Dialer
+			o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+				opened.Add(1)
+				return dial(ctx, network, addr)
+			}
+			_ = dialFor(t, Cluster(slowTo(o, map[string]time.Duration{"old:6379": time.Hour}), addrs)[0], 10*time.Second)
+			most = max(most, opened.Load())
+		})
+	}
+	if most > askAtOnce {
+		t.Errorf("one dial opened %d connections, want at most %d", most, askAtOnce)
+	}
+}
+
+// SENTINEL REMOVE followed by SENTINEL MONITOR, which some operators use to replace a master, resets the epoch.
+func TestDialFollowsAResetEpoch(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var s servers
+		replaced := time.Now().Add(time.Second)
+		addrs := []string{"sentinel:1", "sentinel:2", "sentinel:3"}
+		for _, addr := range addrs {
+			s.add(t, addr, func(c *server.Peer, question string) {
+				if time.Now().Before(replaced) {
+					names("old", "7")(c, question)
+				} else {
+					names("new", "0")(c, question)
+				}
+			})
+		}
+		o := slowTo(s.options(), map[string]time.Duration{"old:6379": time.Hour})
+		if err := dialFor(t, Sentinels(o, &redis.Options{}, addrs, "main"), 10*time.Second); err != nil {
+			t.Errorf("%v after the master was replaced: %v", time.Since(replaced), err)
 		}
 	})
 }

@@ -130,7 +130,7 @@ func (r reader) readState(ctx context.Context) (logins []string) {
 		rules, err := r.client.ACLList(ctx).Result()
 		r.ok(err)
 		for _, line := range rules { // A cron job's user is rarely connected.
-			if strings.Contains(line, " ~"+node.Prefix) {
+			if strings.Contains(line, "~"+node.Prefix) {
 				r.clients = append(r.clients, strings.Fields(line)[1])
 			}
 		}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"maps"
 	"math/rand/v2"
 	"net"
 	"slices"
@@ -47,18 +48,19 @@ type lookup struct {
 	limit   time.Duration
 	silence *AnyOf
 
-	reports chan report
-	unasked []string
-	pending int               // how many servers have neither answered nor failed yet
-	named   map[string]string // the master in each server's latest answer
-	chosen  answer
+	reports  chan report
+	unasked  []string
+	pending  int               // how many servers have neither answered nor failed yet
+	named    map[string]string // the master in each server's latest answer
+	replaced map[string]bool   // the servers after whose failure another has been asked
+	chosen   answer
 }
 
 // answer is one server's reply to a master lookup.
 type answer struct {
 	master string
 	others []string // other servers that can be queried
-	// epoch increases with each new master. It is 0 if the server does not report one.
+	// epoch increases with each new master. It is 0 in a cluster, and always 1 for a Sentinel that hides it.
 	epoch int64
 }
 
@@ -73,7 +75,8 @@ type report struct {
 // startLookup starts a lookup, which the caller must stop. Nothing waits for its goroutines, because a
 // user's Dialer may ignore its context.
 func (r *resolver) startLookup(ctx context.Context, node string) *lookup {
-	l := &lookup{resolver: r, node: node, limit: 10 * time.Second, reports: make(chan report), named: map[string]string{}}
+	l := &lookup{resolver: r, node: node, limit: 10 * time.Second, reports: make(chan report)}
+	l.named, l.replaced = map[string]string{}, map[string]bool{}
 	r.mu.Lock()
 	l.unasked = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.given, r.learned))))
 	r.mu.Unlock()
@@ -141,13 +144,19 @@ func (l *lookup) record(got report) {
 		l.pending--
 	}
 	if got.err != nil {
-		l.askMore(1)
+		if !l.replaced[got.from] {
+			l.replaced[got.from] = true
+			l.askMore(1)
+		}
 		return
 	}
 	// Without epochs, servers that merely disagree prove nothing. But one that abandons the chosen master has
-	// seen a failover.
-	hasSeenFailover := l.named[got.from] == l.chosen.master && got.master != l.chosen.master
-	if l.named[got.from] = got.master; l.chosen.master == "" || hasSeenFailover || got.epoch > l.chosen.epoch {
+	// seen a failover. If its epoch has fallen, it was reconfigured, and the others must agree.
+	abandons := l.named[got.from] == l.chosen.master && got.master != l.chosen.master
+	l.named[got.from] = got.master
+	allAgree := !slices.Contains(slices.Collect(maps.Values(l.named)), l.chosen.master)
+	hasSeenFailover := abandons && (got.epoch == l.chosen.epoch || allAgree)
+	if l.chosen.master == "" || got.epoch > l.chosen.epoch || hasSeenFailover {
 		l.chosen = got.answer
 	}
 }
@@ -170,7 +179,7 @@ func (l *lookup) askMore(count int) {
 
 // follow reports the answers of the server at addr until the lookup stops.
 func (l *lookup) follow(opening context.Context, addr string) {
-	ctx, onFailure := l.silence.Add(opening)
+	ctx, onResult := l.silence.Add(opening)
 	isFirst := true
 	send := func(a answer, err *NoMasterError) {
 		select {
@@ -181,11 +190,9 @@ func (l *lookup) follow(opening context.Context, addr string) {
 	}
 	for pause := 2 * askAgainAfter; ; pause = min(2*pause, reconnectAtLeastEvery) {
 		client, a, err := l.resolver.connectAndAsk(ctx, addr, l.node)
-		if err == nil {
+		if onResult(err == nil); err == nil {
 			send(a, nil)
 			err = &NoMasterError{Asked: addr, Connected: true, Err: l.askAgain(client, func(a answer) { send(a, nil) })}
-		} else {
-			onFailure()
 		}
 		if send(answer{}, err); !timing.Sleep(l.ctx, pause) {
 			return

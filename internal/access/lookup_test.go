@@ -6,6 +6,7 @@ import (
 	"net"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -253,6 +254,97 @@ func TestDialFollowsAResetEpoch(t *testing.T) {
 		o := slowTo(s.options(), map[string]time.Duration{"old:6379": time.Hour})
 		if err := dialFor(t, Sentinels(o, &redis.Options{}, addrs, "main"), 10*time.Second); err != nil {
 			t.Errorf("%v after the master was replaced: %v", time.Since(replaced), err)
+		}
+	})
+}
+
+// refusing makes addr refuse connections.
+func refusing(o *redis.Options, refused string) *redis.Options {
+	dial := o.Dialer
+	o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+		if addr == refused {
+			return nil, syscall.ECONNREFUSED
+		}
+		return dial(ctx, network, addr)
+	}
+	return o
+}
+
+// A Sentinel that restarts from its initial configuration does not overrule those that know a higher epoch.
+func TestDialIgnoresOneRevertedSentinel(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var s servers
+		began := time.Now()
+		s.add(t, "sentinel:1", names("new", "7"))
+		s.add(t, "sentinel:2", names("new", "7"))
+		s.add(t, "sentinel:3", func(c *server.Peer, question string) {
+			if time.Since(began) < 600*time.Millisecond {
+				names("new", "7")(c, question)
+			} else {
+				names("old", "0")(c, question)
+			}
+		})
+		o := refusing(slowTo(s.options(), map[string]time.Duration{"new:6379": time.Second, "sentinel:3": time.Millisecond}), "old:6379")
+		err := dialFor(t, Sentinels(o, &redis.Options{}, []string{"sentinel:1", "sentinel:2", "sentinel:3"}, "main"), 10*time.Second)
+		if took := time.Since(began); err != nil || took > 1100*time.Millisecond {
+			t.Errorf("after %v: %v", took, err)
+		}
+	})
+}
+
+// A server that keeps failing is replaced once, not after every retry.
+func TestDeadClusterServerIsReplacedByOne(t *testing.T) {
+	most := int64(0)
+	for range 40 {
+		synctest.Test(t, func(t *testing.T) {
+			var s servers
+			addrs := []string{"dead:6379"}
+			for i := range mostLearned - 1 {
+				addrs = append(addrs, fmt.Sprint("server:", i))
+				s.add(t, addrs[i+1], assignsSlotsTo("busy"))
+			}
+			var opened atomic.Int64
+			o := s.options()
+			dial := o.Dialer
+			o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+				opened.Add(1)
+				return dial(ctx, network, addr)
+			}
+			o = refusing(slowTo(o, map[string]time.Duration{"busy:6379": time.Hour}), "dead:6379")
+			_ = dialFor(t, Cluster(o, addrs)[0], 10*time.Second)
+			most = max(most, opened.Load())
+		})
+	}
+	if most > askAtOnce {
+		t.Errorf("one dial opened %d connections, want at most %d", most, askAtOnce)
+	}
+}
+
+// A Sentinel that was slow but has answered is no longer silent.
+func TestAnsweredLookupIsNotSilent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var s servers
+		s.add(t, "slow:1", names("new", "1"))
+		o := slowTo(s.options(), map[string]time.Duration{"slow:1": time.Second, "unreachable:1": time.Hour})
+		dial := o.Dialer
+		o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			if f, _ := ctx.Value(onSilenceKey{}).(func()); f != nil && addr == "slow:1" {
+				defer time.AfterFunc(500*time.Millisecond, f).Stop() // as openTLS does
+			}
+			return dial(ctx, network, addr)
+		}
+		var calls atomic.Int64
+		ctx, cancel := context.WithTimeout(OnSilence(t.Context(), func() { calls.Add(1) }), 10*time.Second)
+		defer cancel()
+		o = Sentinels(o, &redis.Options{}, []string{"slow:1", "unreachable:1"}, "main")
+		c, err := o.Dialer(ctx, "tcp", o.Addr)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		synctest.Wait()
+		if n := calls.Load(); n > 0 {
+			t.Errorf("got %d reports of silence for a dial that succeeded", n)
 		}
 	})
 }

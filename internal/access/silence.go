@@ -21,8 +21,8 @@ type AnyOf struct {
 	onSilence func()
 
 	mu      sync.Mutex // guards the fields below
-	hopeful int        // the dials that are not silent and have not failed
-	silent  int        // the dials that are silent and have not failed
+	hopeful int        // the dials that have succeeded, or are neither silent nor failed
+	silent  int        // the pending dials that are silent
 }
 
 // NewAnyOf returns a set of count dials, which belong to the dial that has the context ctx.
@@ -31,8 +31,8 @@ func NewAnyOf(ctx context.Context, count int) *AnyOf {
 	return &AnyOf{onSilence: f, hopeful: count}
 }
 
-// Add returns the context for one of the dials, and a function to call if that dial fails.
-func (a *AnyOf) Add(ctx context.Context) (_ context.Context, onFailure func()) {
+// Add returns the context for one of the dials, and a function to call when that dial has ended.
+func (a *AnyOf) Add(ctx context.Context) (_ context.Context, onResult func(succeeded bool)) {
 	countedIn := &a.hopeful
 	moveTo := func(counter *int) {
 		a.mu.Lock()
@@ -48,5 +48,11 @@ func (a *AnyOf) Add(ctx context.Context) (_ context.Context, onFailure func()) {
 			a.onSilence()
 		}
 	}
-	return OnSilence(ctx, func() { moveTo(&a.silent) }), func() { moveTo(nil) }
+	return OnSilence(ctx, func() { moveTo(&a.silent) }), func(succeeded bool) {
+		if succeeded {
+			moveTo(&a.hopeful)
+		} else {
+			moveTo(nil)
+		}
+	}
 }

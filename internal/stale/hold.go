@@ -151,6 +151,9 @@ func (h *hold) displaceHolders(now time.Time) {
 	}
 	for _, c := range holders {
 		c.displaced = now
+		for _, k := range c.keys { // The rival may win with other replies than those that are counted here.
+			k.owed = with(k.owed, c.process)
+		}
 	}
 }
 
@@ -333,7 +336,7 @@ func (in *Injector) begin(now time.Time, h *hold) {
 		if c.isStale() && c.overlapped == nil && !h.ended {
 			c.overlapped = c.key
 			for _, k := range c.keys {
-				k.overlapped(c.hold)
+				k.overlapped()
 			}
 			in.overlaps++
 			in.cfg.Count(c.key.name, 1)

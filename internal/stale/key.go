@@ -51,10 +51,10 @@ func (k *key) admit(now time.Time, h *hold) (exposed bool) {
 	return exposed
 }
 
-// overlapped records that a rival has begun its work beside h. The number of spared holds varies, or else
-// goroutines that take turns could fall into step with it, and the same one would fail every time.
-func (k *key) overlapped(h *hold) {
-	k.owed, k.calm = with(k.owed, h.process), k.overlaps%4
+// overlapped records that a rival has begun its work beside a stale holder. The number of spared holds
+// varies, or else goroutines that take turns could fall into step with it, and the same one would fail every time.
+func (k *key) overlapped() {
+	k.calm = k.overlaps % 4
 	k.overlaps++
 }
 

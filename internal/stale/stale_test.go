@@ -65,6 +65,28 @@ func TestTokensStayOrdered(t *testing.T) {
 	})
 }
 
+// A stale holder's retry is left alone even if its rival won unnoticed, by not waiting for a larger token.
+func TestRetryAfterAnUnnoticedRival(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		in, process := newInjector(0), protocol.NewProcess()
+		acquire := func(owner string, tokens ...int64) {
+			for node, token := range tokens {
+				in.grant(conn(node), owner).Reply([]int64{0, token})
+			}
+		}
+		holder, rival := protocol.NewOwnerID(process, time.Now()), newOwner()
+		acquire(holder, 6, 6)
+		acquire(rival, 8, 7, 7)
+		for _, owner := range []string{holder, rival} {
+			in.Request(conn(0), releaseKeys, []string{"0", "p", owner, "1"})
+		}
+		acquire(protocol.NewOwnerID(process, time.Now()), 9, 9)
+		if len(in.grant(conn(0), newOwner()).Before) > 0 {
+			t.Error("the retry was evicted too")
+		}
+	})
+}
+
 func TestLimitAndExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in, holder := newInjector(3*time.Second), newOwner()

@@ -152,7 +152,7 @@ Warning:  these processes have different lists, so their shares may be unequal.
 func TestListOfManySharedKeys(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.spread("web-1", 20, "7")
-		time.Sleep(redlock.DefaultTTL)
+		time.Sleep(redlock.DefaultTTL * 5 / 4) // The warm-up takes one TTL, and the next heartbeat reports its end.
 		var got struct {
 			Keys   []inspect.Key
 			Spread json.RawMessage

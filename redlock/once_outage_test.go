@@ -208,6 +208,31 @@ func TestLostJobDoesNotDelayClose(t *testing.T) {
 	}
 }
 
+// If the nodes fail unnoticed after MaxHold, Once and Close together wait about one NodeTimeout for them.
+func TestOverrunJobDoesNotDelayClose(t *testing.T) {
+	for _, kind := range []memory.Outage{memory.Refusal, memory.Hang, memory.PacketLoss, memory.DeadPath} {
+		for _, atLeast := range []time.Duration{20 * time.Second, time.Hour} {
+			subtestInFakeTime(t, func(t *testing.T) {
+				l, paths := newRemoteSite(t, 3).process(redlock.Config{MaxHold: 5 * time.Second}, time.Millisecond)
+				var returned time.Time
+				_ = l.Once(t.Context(), "job", atLeast, func(ctx context.Context) error {
+					<-ctx.Done()
+					time.Sleep(time.Second)
+					for _, path := range paths {
+						path.Begin(kind)
+						t.Cleanup(path.Heal)
+					}
+					returned = time.Now()
+					return nil
+				})
+				if err := l.Close(); err == nil || time.Since(returned) > redlock.DefaultNodeTimeout*11/10 {
+					t.Errorf("%v, atLeast %v: got %v after %v", kind, atLeast, err, time.Since(returned))
+				}
+			})
+		}
+	}
+}
+
 // A job that returns long after its lease was lost leaves the key's next holder alone.
 func TestLostJobSparesTheNextHolder(t *testing.T) {
 	for _, atLeast := range []time.Duration{0, time.Hour} {

@@ -237,25 +237,30 @@ func TestHungClusterServerIsReplacedByOne(t *testing.T) {
 }
 
 // SENTINEL REMOVE followed by SENTINEL MONITOR, which some operators use to replace a master, resets the epoch.
+// A Sentinel that has failed since it named the old master does not keep the dial from following.
 func TestDialFollowsAResetEpoch(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var s servers
-		replaced := time.Now().Add(time.Second)
-		addrs := []string{"sentinel:1", "sentinel:2", "sentinel:3"}
-		for _, addr := range addrs {
-			s.add(t, addr, func(c *server.Peer, question string) {
-				if time.Now().Before(replaced) {
-					names("old", "7")(c, question)
-				} else {
-					names("new", "0")(c, question)
-				}
-			})
-		}
-		o := slowTo(s.options(), map[string]time.Duration{"old:6379": time.Hour})
-		if err := dialFor(t, Sentinels(o, &redis.Options{}, addrs, "main"), 10*time.Second); err != nil {
-			t.Errorf("%v after the master was replaced: %v", time.Since(replaced), err)
-		}
-	})
+	for _, fault := range []memory.Fault{memory.Healthy, memory.Cut, memory.Hung} {
+		synctest.Test(t, func(t *testing.T) {
+			var s servers
+			var last *memory.Node
+			replaced := time.Now().Add(time.Second)
+			addrs := []string{"sentinel:1", "sentinel:2", "sentinel:3"}
+			for _, addr := range addrs {
+				last = s.add(t, addr, func(c *server.Peer, question string) {
+					if time.Now().Before(replaced) {
+						names("old", "7")(c, question)
+					} else {
+						names("new", "0")(c, question)
+					}
+				})
+			}
+			time.AfterFunc(400*time.Millisecond, func() { last.SetFault(fault) })
+			o := slowTo(s.options(), map[string]time.Duration{"old:6379": time.Hour})
+			if err := dialFor(t, Sentinels(o, &redis.Options{}, addrs, "main"), 10*time.Second); err != nil {
+				t.Errorf("fault %v, %v after the master was replaced: %v", fault, time.Since(replaced), err)
+			}
+		})
+	}
 }
 
 // refusing makes addr refuse connections.

@@ -66,14 +66,17 @@ make says goodbye
 			t.Fatalf("%q is missing or out of order in:\n%s", want, got)
 		}
 	}
-	for expected, want := range map[string]int{"": 1, "# sample TestNeedsDocker\n": 1, "# why\nsample TestNeedsDocker\n": 0} {
-		if got := r.unexpectedSkips(expected); len(got) != want {
-			t.Errorf("with the list %q: got the unexpected skips %q, want %d", expected, got, want)
+	const oneSkip = "Unexpectedly skipped tests: 1\n  sample TestNeedsDocker\n"
+	for expected, want := range map[string]bool{"": true, "# sample TestNeedsDocker\n": true, "# why\nsample TestNeedsDocker\n": false} {
+		out.Reset()
+		if r.printUnexpectedSkips("skips", expected) != want || strings.HasPrefix(out.String(), oneSkip) != want {
+			t.Errorf("with the list %q: got %q, want an unexpected skip: %t", expected, out.String(), want)
 		}
 	}
+	out.Reset()
 	r.wantsSlow = true
-	if got := r.unexpectedSkips(""); len(got) != 2 {
-		t.Errorf("in the slow tier: got the unexpected skips %q, want the slow test too", got)
+	if !r.printUnexpectedSkips("skips", "") || !strings.Contains(out.String(), "sample TestStatistical\n") {
+		t.Errorf("in the slow tier: got %q, want the slow test too", out.String())
 	}
 	for _, unwanted := range []string{"nobody reads this", "takes long", `"Action"`} {
 		if strings.Contains(got, unwanted) {

@@ -74,10 +74,17 @@ func (r *report) printTimes() {
 	}
 }
 
-// unexpectedSkips returns the tests that never ran, except those that have a line in expected.
-func (r *report) unexpectedSkips(expected string) []testID {
+// printUnexpectedSkips lists the tests that never ran and have no line in expected, which is the content
+// of file. It reports whether there are any.
+func (r *report) printUnexpectedSkips(file, expected string) bool {
 	skipped, _ := r.neverRan()
-	return slices.DeleteFunc(slices.SortedFunc(maps.Keys(skipped), compareIDs), func(id testID) bool {
+	maps.DeleteFunc(skipped, func(id testID, _ []string) bool {
 		return slices.Contains(strings.Split(expected, "\n"), id.String())
 	})
+	if len(skipped) == 0 {
+		return false
+	}
+	r.list("Unexpectedly skipped", skipped)
+	fmt.Fprintf(r.out, "Install what they need, or list them in %s.\n", file)
+	return true
 }

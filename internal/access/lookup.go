@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"maps"
 	"math/rand/v2"
 	"net"
 	"slices"
@@ -150,24 +151,14 @@ func (l *lookup) record(got report) {
 		return
 	}
 	// Without epochs, servers that merely disagree prove nothing. But one that abandons the chosen master has
-	// seen a failover. If its epoch has fallen, it was reconfigured, and most of the others must be too.
+	// seen a failover. If its epoch has fallen, it was reconfigured, and the others must agree.
 	abandons := l.named[got.from] == l.chosen.master && got.master != l.chosen.master
 	l.named[got.from] = got.master
-	isOutvoted := l.countNaming(got.master) > l.countNaming(l.chosen.master)
-	hasSeenFailover := abandons && (got.epoch == l.chosen.epoch || isOutvoted)
+	allAgree := !slices.Contains(slices.Collect(maps.Values(l.named)), l.chosen.master)
+	hasSeenFailover := abandons && (got.epoch == l.chosen.epoch || allAgree)
 	if l.chosen.master == "" || got.epoch > l.chosen.epoch || hasSeenFailover {
 		l.chosen = got.answer
 	}
-}
-
-// countNaming returns how many servers named master in their latest answer.
-func (l *lookup) countNaming(master string) (count int) {
-	for _, named := range l.named {
-		if named == master {
-			count++
-		}
-	}
-	return count
 }
 
 // worse chooses which of two lookup errors to report. An error with advice is reported only if no

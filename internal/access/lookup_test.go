@@ -237,30 +237,25 @@ func TestHungClusterServerIsReplacedByOne(t *testing.T) {
 }
 
 // SENTINEL REMOVE followed by SENTINEL MONITOR, which some operators use to replace a master, resets the epoch.
-// A Sentinel that has failed since it named the old master does not keep the dial from following.
 func TestDialFollowsAResetEpoch(t *testing.T) {
-	for _, fault := range []memory.Fault{memory.Healthy, memory.Cut, memory.Hung} {
-		synctest.Test(t, func(t *testing.T) {
-			var s servers
-			var last *memory.Node
-			replaced := time.Now().Add(time.Second)
-			addrs := []string{"sentinel:1", "sentinel:2", "sentinel:3"}
-			for _, addr := range addrs {
-				last = s.add(t, addr, func(c *server.Peer, question string) {
-					if time.Now().Before(replaced) {
-						names("old", "7")(c, question)
-					} else {
-						names("new", "0")(c, question)
-					}
-				})
-			}
-			time.AfterFunc(400*time.Millisecond, func() { last.SetFault(fault) })
-			o := slowTo(s.options(), map[string]time.Duration{"old:6379": time.Hour})
-			if err := dialFor(t, Sentinels(o, &redis.Options{}, addrs, "main"), 10*time.Second); err != nil {
-				t.Errorf("fault %v, %v after the master was replaced: %v", fault, time.Since(replaced), err)
-			}
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		var s servers
+		replaced := time.Now().Add(time.Second)
+		addrs := []string{"sentinel:1", "sentinel:2", "sentinel:3"}
+		for _, addr := range addrs {
+			s.add(t, addr, func(c *server.Peer, question string) {
+				if time.Now().Before(replaced) {
+					names("old", "7")(c, question)
+				} else {
+					names("new", "0")(c, question)
+				}
+			})
+		}
+		o := slowTo(s.options(), map[string]time.Duration{"old:6379": time.Hour})
+		if err := dialFor(t, Sentinels(o, &redis.Options{}, addrs, "main"), 10*time.Second); err != nil {
+			t.Errorf("%v after the master was replaced: %v", time.Since(replaced), err)
+		}
+	})
 }
 
 // refusing makes addr refuse connections.
@@ -352,4 +347,51 @@ func TestAnsweredLookupIsNotSilent(t *testing.T) {
 			t.Errorf("got %d reports of silence for a dial that succeeded", n)
 		}
 	})
+}
+
+// While one Sentinel still names the master with the highest epoch, the dial stays with that master, even if
+// the others are stale or have reverted to their first configuration.
+func TestDialIgnoresAnOutdatedMajority(t *testing.T) {
+	for _, third := range []string{"stale", "reverts"} {
+		for _, old := range []string{"accepts", "refuses", "hangs"} {
+			t.Run(third+"/"+old, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					var s servers
+					began := time.Now()
+					reverts := func(c *server.Peer, q string) {
+						if time.Since(began) < 600*time.Millisecond {
+							names("new", "7")(c, q)
+						} else {
+							names("old", "0")(c, q)
+						}
+					}
+					s.add(t, "sentinel:1", names("new", "7"))
+					s.add(t, "sentinel:2", reverts)
+					if third == "stale" {
+						s.add(t, "sentinel:3", names("old", "6"))
+					} else {
+						s.add(t, "sentinel:3", reverts)
+					}
+					delays := map[string]time.Duration{"new:6379": time.Second, "sentinel:2": 5 * time.Millisecond, "sentinel:3": 10 * time.Millisecond}
+					if old == "hangs" {
+						delays["old:6379"] = time.Hour
+					}
+					o := slowTo(s.options(), delays)
+					if old == "refuses" {
+						o = refusing(o, "old:6379")
+					}
+					o = Sentinels(o, &redis.Options{}, []string{"sentinel:1", "sentinel:2", "sentinel:3"}, "main")
+					ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+					defer cancel()
+					c, err := o.Dialer(ctx, "tcp", o.Addr)
+					if err == nil {
+						_ = c.Close()
+					}
+					if took := time.Since(began); err != nil || s.reached != "new:6379" || took > 1100*time.Millisecond {
+						t.Errorf("reached %q after %v: %v", s.reached, took, err)
+					}
+				})
+			})
+		}
+	}
 }

@@ -3,7 +3,7 @@ module github.com/quorumlock/quorumlock/redlock/tusdlock
 go 1.26.0
 
 require (
-	github.com/quorumlock/quorumlock v0.0.0-20261229135515-fdec8dae69f4
+	github.com/quorumlock/quorumlock v0.0.0-20261229140101-273a9ec0d645
 	github.com/tus/tusd/v2 v2.9.1
 	golang.org/x/exp v0.0.0-20250106191152-7588d65b2ba8
 )

@@ -62,6 +62,7 @@ func TestDeploySentinelThatCannotPromote(t *testing.T) {
 // All servers of the cluster of docs/deploy can be restarted without a failed request. The cluster
 // outlives a zone: no lease is lost, and clients get locks while the zone stays down.
 func TestDeployCluster(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	s := newSite(t)
 	s.maxTTL = 5 * time.Second // the test sits through about eight restart waits

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos/audit"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // counterTest returns a module with an ordinary short test, in which three instances increment a counter.
@@ -73,6 +74,7 @@ func TestChaosAudit(t *testing.T) {
 
 // An audit finds a bug, and so does the command that it prints.
 func TestChaosAuditFindsBugs(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	const line = "redlock chaos audit --nodes embedded:1 --json --skip kill-majority,isolated-holder "
 	r := startChaos(t, counterTest(t), line+"-- env BUG=no-fencing go test -vet=off")

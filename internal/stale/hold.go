@@ -36,10 +36,12 @@ type hold struct {
 
 	gate  chan struct{} // closed when the client may learn that it has won; nil until it has
 	timer *time.Timer   // closes gate
+	lag   time.Duration // how long the deciding reply takes from the gate to the client
 
 	created, expires time.Time
-	begun            time.Time // when the client learned that it had won, or zero
+	begun            time.Time // when the client learns that it has won; zero until the reply is on its way
 	displaced        time.Time // when it became stale, or zero
+	rivalBegun       time.Time // set with overlapped
 	exposed          bool      // it may become stale
 	overlapped       *key      // the key under which its overlap was counted, or nil
 	ended            bool
@@ -113,7 +115,7 @@ func (in *Injector) requested(now time.Time, conn Conn, s step) (before [][]stri
 	case protocol.Detach:
 		in.detach(h)
 	case protocol.Release:
-		in.release(now, h)
+		in.release(now.Add(-conn.Delay), h)
 	}
 	return before
 }
@@ -169,16 +171,20 @@ func (in *Injector) detach(h *hold) {
 	}
 }
 
-// release ends a hold, and learns how long the work takes, unless a rival may have cut it short.
-func (in *Injector) release(now time.Time, h *hold) {
+// release ends a hold whose work finished at end. It learns how long the work takes, unless a rival may
+// have cut it short.
+func (in *Injector) release(end time.Time, h *hold) {
 	h.ended, h.conns = true, nil
 	if k := h.keys[0]; h.partial && h.won() { // If the process still wants a set, it asks for all keys again.
 		k.assembling = without(k.assembling, h.process)
 	}
+	if h.overlapped != nil && end.Before(h.rivalBegun) {
+		in.cfg.Count(h.overlapped.name, -1)
+	}
 	if h.begun.IsZero() || h.overlapped != nil {
 		return
 	}
-	in.lead = min(now.Sub(h.begun)/leadsPerHold, longestLead)
+	in.lead = min(max(0, end.Sub(h.begun))/leadsPerHold, longestLead)
 	for _, k := range h.keys {
 		k.lead = in.lead
 	}
@@ -194,6 +200,7 @@ func (in *Injector) replied(now time.Time, conn Conn, h *hold, s step, result in
 		h.begun = h.created
 		in.win(now, h, after)
 	case h.count(conn.Node, s, result) >= conn.Majority:
+		h.lag = conn.Delay
 		in.win(now, h, after)
 	}
 	if h.won() && h.begun.IsZero() && !h.partial {
@@ -294,15 +301,16 @@ func (in *Injector) stagger(now time.Time, h *hold) (delay time.Duration) {
 		if !c.isStale() {
 			continue
 		}
-		lead := in.headStart(c.key)
+		lead := in.headStart(c.key) - h.lag
 		if c.begun.IsZero() {
-			c.startIn(max(0, -lead))
+			lead += c.lag
+			c.startIn(min(max(0, -lead), longestLead))
 		} else {
 			lead -= now.Sub(c.begun)
 		}
 		delay = max(delay, lead)
 	}
-	return delay
+	return min(delay, longestLead)
 }
 
 // headStart returns how long before its rival a stale holder of k should start. A key without a history
@@ -331,10 +339,10 @@ func (in *Injector) begin(now time.Time, h *hold) {
 	if !h.begun.IsZero() {
 		return
 	}
-	h.begun = now
+	h.begun = now.Add(h.lag)
 	for _, c := range h.conflicts(now) {
 		if c.isStale() && c.overlapped == nil && !h.ended {
-			c.overlapped = c.key
+			c.overlapped, c.rivalBegun = c.key, h.begun
 			for _, k := range c.keys {
 				k.overlapped()
 			}

@@ -33,7 +33,7 @@ type Config struct {
 	// Selects reports whether a key may have stale holders. If it is nil, every key may.
 	Selects func(key string) bool
 	// Count is called with 1 when a rival begins its work beside a stale holder, and with -1 if that holder
-	// turns out to have only wanted a ticket.
+	// turns out to have finished already, or to have only wanted a ticket.
 	Count func(key string, delta int)
 }
 
@@ -78,6 +78,8 @@ type Conn struct {
 	Node, Majority int    // the node's index, and how many nodes make a majority
 	Database       string // as selected on the connection
 	Prefix         string // what precedes keys and channels, in a cluster
+	// Delay is how long data travels between the client and the Injector, in each direction.
+	Delay time.Duration
 	// Send runs a command on the node soon, and discards the reply.
 	Send func(command []string)
 }

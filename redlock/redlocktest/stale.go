@@ -20,7 +20,8 @@ import (
 //
 // Code that retries a rejected write under a new lease makes progress, because some leases never become
 // stale: those that begin beside a stale one, the stale Locker's next one, and up to three more after each
-// overlap. To make short work overlap, the nodes may delay a grant by up to 45 ms.
+// overlap. To make short work overlap, the nodes may delay a grant by up to 45 ms. It overlaps less often
+// behind [Nodes.Slow], because a rival that was refused may not be back in that time.
 //
 // It applies to locks, read locks, LockAll, Elect and Spread, but not to semaphores, Once, tickets or Plain
 // mode. A stale lease cannot become a ticket: Detach returns [redlock.ErrLost].
@@ -31,8 +32,8 @@ func (n *Nodes) AllowStaleHolders() {
 			Count:     func(_ string, delta int) { n.staleHolders.Add(int64(delta)) },
 		})
 		for i, server := range n.nodes {
-			conn := stale.Conn{Node: i, Majority: n.majority(), Send: server.Execute}
 			server.Intercept(func(keys, args []string) memory.ReplyEditor {
+				conn := stale.Conn{Node: i, Majority: n.majority(), Delay: server.Delay(), Send: server.Execute}
 				exchange := injector.Request(conn, keys, args)
 				if exchange == nil {
 					return nil

@@ -320,6 +320,7 @@ func TestStaleHoldersRevealFencingBugs(t *testing.T) {
 			"TryLock":        {poll, 3, 3, 1, 3, 10 * ms, nil},
 			"a node is down": {lock, 3, 3, 1, 5, ms, func(n *redlocktest.Nodes) { n.Disconnect(0) }},
 			"a node is slow": {lock, 3, 3, 1, 5, ms, func(n *redlocktest.Nodes) { n.Slow(3*ms, 0) }},
+			"all are slow":   {lock, 3, 3, 1, 20, ms, func(n *redlocktest.Nodes) { n.Slow(5 * ms) }},
 		} {
 			inFakeTime(t, bug+"/"+name, func(t *testing.T) { w.check(t, bug) })
 		}
@@ -402,4 +403,51 @@ func TestStaleHolderAfterTryLockAll(t *testing.T) {
 		lock.must(t, first)
 		tryLock.must(t, nodes.Locker(redlock.Config{}))
 	})
+}
+
+// A slow node delays the start of the work that needs its vote. Short work must overlap all the same, and
+// an overlap that only the nodes saw does not count.
+func TestStaleHoldersBehindSlowNodes(t *testing.T) {
+	const ms = time.Millisecond
+	for name, c := range map[string]struct {
+		late, delay time.Duration // of the rival's first request, and of the nodes
+		overlap     bool
+	}{
+		"together":            {0, 5 * ms, true},
+		"during the work":     {ms / 2, 50 * ms, true},
+		"after the work ends": {5 * ms, 3 * ms, false},
+	} {
+		inFakeTime(t, name, func(t *testing.T) {
+			nodes := redlocktest.Start(t, 1)
+			nodes.AllowStaleHolders()
+			lockers := []*redlock.Locker{nodes.Locker(redlock.Config{}), nodes.Locker(redlock.Config{})}
+			nodes.Slow(c.delay)
+			for _, locker := range lockers { // It connects, and the nodes learn how long the work takes.
+				_ = locker.Do(t.Context(), "first", func(context.Context, *redlock.Lease) error {
+					time.Sleep(ms)
+					return nil
+				})
+			}
+			var working, overlaps atomic.Int32
+			const keys = 8
+			for key := range keys {
+				var both sync.WaitGroup
+				for i, locker := range lockers {
+					both.Go(func() {
+						time.Sleep(time.Duration(i) * c.late)
+						_ = locker.Do(t.Context(), fmt.Sprint(key), func(context.Context, *redlock.Lease) error {
+							overlaps.Add(working.Add(1) - 1)
+							time.Sleep(ms)
+							working.Add(-1)
+							return nil
+						})
+					})
+				}
+				both.Wait()
+			}
+			if got := int(overlaps.Load()); got != nodes.StaleHolders() || (got == keys) != c.overlap {
+				t.Errorf("the work overlapped on %d of %d keys, and %d stale holders were reported", got, keys, nodes.StaleHolders())
+			}
+		})
+	}
 }

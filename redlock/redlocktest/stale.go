@@ -49,7 +49,8 @@ func (n *Nodes) AllowStaleHolders() {
 }
 
 // StaleHolders returns how many leases have overlapped a later one since [Nodes.AllowStaleHolders] was
-// called. If it returns 0, the test has not exercised fencing.
+// called. If it returns 0, the test has not exercised fencing. Call it after the work has finished. The
+// count is inferred from the nodes' traffic, so it can be off by a few, especially behind [Nodes.Slow].
 func (n *Nodes) StaleHolders() int { return int(n.staleHolders.Load()) }
 
 func (n *Nodes) majority() int { return len(n.nodes)/2 + 1 }

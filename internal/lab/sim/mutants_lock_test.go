@@ -25,7 +25,7 @@ var lockMutants = []mutant{
 		"p.owner.twice.Store(true)", "p.owner.twice.Store(!MUTANT)"},
 	{"one node's word makes a lease wanted", "redlock TestOneNodeMakesNoLeaseWanted", "redlock/wanted.go",
 		"\tif again ||", "\tif MUTANT || again ||"},
-	{"nodes that return not asked for the key", "internal/inspect TestLeaseOutlivesAChangeBack", "internal/protocol/extend.go",
+	{"nodes that return not asked for the key", "internal/protocol TestAttemptScenarios", "internal/protocol/extend.go",
 		"\tadded := rule", "\tif MUTANT {\n\t\tjoining = 0\n\t}\n\tadded := rule"},
 	{"a lost round that does not hear all nodes", "redlock TestOnceKnowsOfTheFirstRun", "internal/protocol/attempt.go",
 		"a.round.awaitsAll = true", "a.round.awaitsAll = !MUTANT"},

@@ -101,6 +101,11 @@ func (s *site) restartMachine(server *machine) {
 		},
 		typed,
 	)
+	for _, m := range s.sentinels() {
+		if peers := m.must("SENTINEL", "SENTINELS", "main"); strings.Contains(peers, "disconnected") {
+			s.t.Errorf("the group is ready, but the Sentinel at %s has not reconnected: %s", m.addr(), peers)
+		}
+	}
 	s.exits(0, "redlock status --ready "+s.sentinels()[0].addr())
 }
 

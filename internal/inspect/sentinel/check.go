@@ -77,29 +77,45 @@ func (s Survey) Disputes(addr string) bool {
 }
 
 // CheckElection returns an error unless every Sentinel could win an election and then promote a
-// replica. It counts votes in the same way as SENTINEL CKQUORUM, which a client's user is not allowed to
-// run. If a Sentinel is already down, the election must still be possible after losing spare more.
+// replica. If a Sentinel is already down, the election must still be possible after losing spare more.
 func (s Survey) CheckElection(spare int) error {
 	for _, v := range s.Views {
-		known, usable := 1+len(v.Peers), 1
-		for _, peer := range v.Peers {
-			if isAlive(peer) {
-				usable++
-			}
-		}
-		quorum, _ := strconv.Atoi(v.Master["quorum"])
-		switch need := max(quorum, known/2+1); {
-		case v.Tilted:
+		if v.Tilted {
 			return fmt.Errorf("the Sentinel at %s is in TILT mode, which lasts for 30s after a stall or a clock change", v.Addr)
-		case v.Peers == nil && v.Denied != nil: // The votes are unknown.
-		case usable < need || (usable < known && usable-spare < need):
-			return fmt.Errorf("the Sentinel at %s can reach %d of the %d Sentinels it knows, but an election needs %d: %s", v.Addr, usable, known, need, v.missingAdvice())
+		}
+		if err := s.checkVotes(v, spare); err != nil {
+			return err
 		}
 		if len(v.Candidates()) == 0 {
 			return fmt.Errorf("the Sentinel at %s has no replica that it can promote", v.Addr)
 		}
 	}
 	return nil
+}
+
+// checkVotes returns an error unless v can reach enough peers for an election. It is stricter than
+// SENTINEL CKQUORUM, which counts a disconnected peer until down-after-milliseconds have passed.
+func (s Survey) checkVotes(v View, spare int) error {
+	if v.Peers == nil && v.Denied != nil { // The votes are unknown.
+		return nil
+	}
+	missing := slices.DeleteFunc(slices.Clone(v.Peers), access.Instance.Responsive)
+	quorum, _ := strconv.Atoi(v.Master["quorum"])
+	known := 1 + len(v.Peers)
+	usable, need := known-len(missing), max(quorum, known/2+1)
+	var when string
+	if usable >= need {
+		if len(missing) == 0 || usable-spare >= need {
+			return nil
+		}
+		when = " after one more has stopped"
+	}
+	advice := v.missingAdvice()
+	if i := slices.IndexFunc(missing, func(peer access.Instance) bool { return s.has(peer["runid"]) }); i >= 0 {
+		advice = fmt.Sprintf("the one at %s is running, so wait for them to reconnect; "+
+			"if this persists, check the network between them, and sentinel-user and sentinel-pass", missing[i].Addr())
+	}
+	return fmt.Errorf("the Sentinel at %s can reach %d of the %d Sentinels it knows, but an election needs %d%s: %s", v.Addr, usable, known, need, when, advice)
 }
 
 // CheckRecovered returns an error unless the Sentinels could replace the master on their own. After SENTINEL

@@ -1,6 +1,8 @@
 package sentinel
 
 import (
+	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/quorumlock/quorumlock/internal/access"
@@ -21,6 +23,40 @@ func TestCheckElection(t *testing.T) {
 		}
 		if err := (Survey{Views: []View{v}}).CheckElection(c.spare); (err == nil) != c.want {
 			t.Errorf("%+v: got %v", c, err)
+		}
+	}
+}
+
+// A Sentinel takes down-after-milliseconds to flag a peer as down. Until it has reconnected to a restarted
+// peer, it could not get that peer's vote, and may still flag it.
+func TestElectionWithARestartedPeer(t *testing.T) {
+	for name, c := range map[string]struct {
+		flags, pingSent string
+		want            bool
+	}{
+		"reconnected":       {"sentinel", "0", true},
+		"distant":           {"sentinel", "300", true},
+		"disconnected":      {"sentinel,disconnected", "0", false},
+		"trying to connect": {"sentinel", "2900", false},
+	} {
+		v := View{Sentinel: &Sentinel{}, View: access.View{Replicas: []access.Instance{{"runid": "b"}}}}
+		v.Peers = []access.Instance{{}, {"flags": c.flags, "last-ping-sent": c.pingSent}}
+		if err := (Survey{Views: []View{v}}).CheckElection(1); (err == nil) != c.want {
+			t.Errorf("%s: got %v", name, err)
+		}
+	}
+}
+
+// The error explains why two votes are not enough, and does not advise starting a Sentinel that is running.
+func TestElectionAdvice(t *testing.T) {
+	v := View{Sentinel: &Sentinel{Addr: "a:1"}, View: access.View{Replicas: []access.Instance{{"runid": "r"}}}}
+	v.Peers = []access.Instance{{}, {"ip": "b", "port": "1", "runid": "b", "flags": "sentinel,s_down"}}
+	for want, views := range map[string][]View{
+		"an election needs 2 after one more has stopped: start the missing Sentinels": {v},
+		"an election needs 2 after one more has stopped: the one at b:1 is running":   {v, {ID: "b"}},
+	} {
+		if got := fmt.Sprint(Survey{Views: views}.CheckElection(1)); !strings.Contains(got, want) {
+			t.Errorf("got %q, want %q", got, want)
 		}
 	}
 }

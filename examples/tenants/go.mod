@@ -9,7 +9,7 @@ replace (
 
 require (
 	github.com/prometheus/client_golang v1.24.1
-	github.com/quorumlock/quorumlock v0.0.0-20261229190338-cb7fd745aef1
+	github.com/quorumlock/quorumlock v0.0.0-20261229195052-8f08ba481667
 	github.com/quorumlock/quorumlock/redlock/otelredlock v0.0.0-00010101000000-000000000000
 	go.opentelemetry.io/otel/exporters/prometheus v0.69.0
 	go.opentelemetry.io/otel/sdk/metric v1.47.0

@@ -3,7 +3,7 @@ module github.com/quorumlock/quorumlock/redlock/tusdlock
 go 1.26.0
 
 require (
-	github.com/quorumlock/quorumlock v0.0.0-20261229190338-cb7fd745aef1
+	github.com/quorumlock/quorumlock v0.0.0-20261229195052-8f08ba481667
 	github.com/tus/tusd/v2 v2.9.1
 	golang.org/x/exp v0.0.0-20250106191152-7588d65b2ba8
 )

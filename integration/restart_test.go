@@ -270,6 +270,25 @@ func TestRestartStopsIfMisconfigured(t *testing.T) {
 	}
 }
 
+// The manual's loops stop if the Sentinels reject one of their peers, which can be fixed without a restart.
+func TestRestartStopsIfSentinelIsRejected(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	s := newSite(t)
+	s.setUpSentinel()
+	s.becomeAdmin()
+	sentinel, replica, settings := s.sentinels()[0], without(s.servers(), s.masters())[0], s.commandsOf(restartGroup, 1)
+	sentinel.must("SENTINEL", "CONFIG", "SET", "sentinel-pass", "wrong")
+	shutDown(sentinel)
+	boot(sentinel)
+	s.exits(0, settings+"until redlock status --ready "+replica.addr()+" --json | grep -q misconfigured; do sleep 0.2; done")
+	for _, loop := range []int{2, 4} {
+		s.wantOutput(s.exits(1, settings+s.commandsOf(restartGroup, loop), replica.as()...), "SENTINEL CONFIG SET")
+	}
+	sentinel.must("SENTINEL", "CONFIG", "SET", "sentinel-pass", "ADMIN-PASSWORD")
+	s.exits(0, settings+"until redlock status --ready "+replica.addr()+"; do sleep 0.2; done")
+}
+
 // A master lists a hung replica for a minute. The cluster's stop hook hands over to the other one.
 func TestClusterStopHookSkipsHungReplica(t *testing.T) {
 	t.Parallel()

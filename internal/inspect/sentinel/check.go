@@ -103,19 +103,26 @@ func (s Survey) checkVotes(v View, spare int) error {
 	quorum, _ := strconv.Atoi(v.Master["quorum"])
 	known := 1 + len(v.Peers)
 	usable, need := known-len(missing), max(quorum, known/2+1)
-	var when string
+	problem := fmt.Sprint("but an election needs ", need)
 	if usable >= need {
 		if len(missing) == 0 || usable-spare >= need {
 			return nil
 		}
-		when = " after one more has stopped"
+		problem = "which leaves none to spare for an election"
+	}
+	if i := slices.IndexFunc(missing, answersWithErrors); i >= 0 {
+		return &Flaw{
+			Text: fmt.Sprintf("the Sentinel at %s rejects the Sentinel at %s", missing[i].Addr(), v.Addr),
+			Fix:  "check the user on the first, and correct sentinel-user and sentinel-pass on the second with SENTINEL CONFIG SET",
+		}
 	}
 	advice := v.missingAdvice()
 	if i := slices.IndexFunc(missing, func(peer access.Instance) bool { return s.has(peer["runid"]) }); i >= 0 {
-		advice = fmt.Sprintf("the one at %s is running, so wait for them to reconnect; "+
-			"if this persists, check the network between them, and sentinel-user and sentinel-pass", missing[i].Addr())
+		advice = fmt.Sprintf("the one at %s is running, so wait for them to reconnect; if this persists, check the network between them", missing[i].Addr())
+	} else if known < len(s.Views) {
+		advice = "wait for it to discover the others; if this persists, " + checkAuth
 	}
-	return fmt.Errorf("the Sentinel at %s can reach %d of the %d Sentinels it knows, but an election needs %d%s: %s", v.Addr, usable, known, need, when, advice)
+	return fmt.Errorf("the Sentinel at %s can reach %d of the %d Sentinels it knows, %s: %s", v.Addr, usable, known, problem, advice)
 }
 
 // CheckRecovered returns an error unless the Sentinels could replace the master on their own. After SENTINEL
@@ -175,4 +182,11 @@ func (v View) Favorites() []access.Instance {
 // is cleared during every connection attempt.
 func isAlive(i access.Instance) bool {
 	return !i.Has("s_down") && i.Time("last-ok-ping-reply") <= 5*time.Second
+}
+
+// answersWithErrors reports whether an instance has been answering the Sentinel's PING, but only with errors.
+func answersWithErrors(i access.Instance) bool {
+	const fewPings = 3 * time.Second
+	sinceReply, sinceOK := i.Time("last-ping-reply"), i.Time("last-ok-ping-reply")
+	return sinceReply < fewPings && sinceOK-sinceReply > fewPings
 }

@@ -1,6 +1,7 @@
 package sentinel
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -47,16 +48,25 @@ func TestElectionWithARestartedPeer(t *testing.T) {
 	}
 }
 
-// The error explains why two votes are not enough, and does not advise starting a Sentinel that is running.
+// The error says why the votes are not enough, and whether waiting can help.
 func TestElectionAdvice(t *testing.T) {
-	v := View{Sentinel: &Sentinel{Addr: "a:1"}, View: access.View{Replicas: []access.Instance{{"runid": "r"}}}}
-	v.Peers = []access.Instance{{}, {"ip": "b", "port": "1", "runid": "b", "flags": "sentinel,s_down"}}
-	for want, views := range map[string][]View{
-		"an election needs 2 after one more has stopped: start the missing Sentinels": {v},
-		"an election needs 2 after one more has stopped: the one at b:1 is running":   {v, {ID: "b"}},
+	peer := func(sinceReply string) []access.Instance {
+		return []access.Instance{{}, {"ip": "b", "port": "1", "runid": "b", "flags": "s_down", "last-ping-reply": sinceReply, "last-ok-ping-reply": "9000"}}
+	}
+	for want, c := range map[string]struct {
+		peers  []access.Instance
+		others []View
+		isFlaw bool
+	}{
+		"none to spare for an election: start the missing Sentinels": {peer("9000"), nil, false},
+		"none to spare for an election: the one at b:1 is running":   {peer("9000"), []View{{ID: "b"}}, false},
+		"an election needs 2: wait for it to discover the others":    {nil, []View{{ID: "b"}}, false},
+		"the Sentinel at b:1 rejects the Sentinel at a:1":            {peer("500"), []View{{ID: "b"}}, true},
 	} {
-		if got := fmt.Sprint(Survey{Views: views}.CheckElection(1)); !strings.Contains(got, want) {
-			t.Errorf("got %q, want %q", got, want)
+		v := View{Sentinel: &Sentinel{Addr: "a:1"}, View: access.View{Master: access.Instance{"quorum": "2"}}, Peers: c.peers}
+		err := Survey{Views: append([]View{v}, c.others...)}.CheckElection(1)
+		if !strings.Contains(fmt.Sprint(err), want) || errors.As(err, new(*Flaw)) != c.isFlaw {
+			t.Errorf("got the %T %q, want %q", err, err, want)
 		}
 	}
 }

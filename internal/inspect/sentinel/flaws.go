@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/redis/go-redis/v9"
 )
@@ -170,11 +169,9 @@ func (s *Server) checkMonitoring() *Flaw {
 // checkSentinelPasswords returns a flaw if a master keeps answering a Sentinel's PING with errors. A busy
 // master does that too, but has let the Sentinel name its connection, which requires authentication.
 func (s *Server) checkSentinelPasswords(views []View) *Flaw {
-	const fewPings = 3 * time.Second
 	hasUnnamed := len(s.clients) > 0 && len(s.sentinels) < len(views)
 	for _, v := range views {
-		sinceReply, sinceOK := v.Master.Time("last-ping-reply"), v.Master.Time("last-ok-ping-reply")
-		if hasUnnamed && v.Master.Addr() == s.Addr && sinceReply < fewPings && sinceOK-sinceReply > fewPings {
+		if hasUnnamed && v.Master.Addr() == s.Addr && answersWithErrors(v.Master) {
 			return &Flaw{Text: fmt.Sprintf("the master %s rejects the Sentinel at %s", s.Addr, v.Addr), Fix: checkAuth}
 		}
 	}

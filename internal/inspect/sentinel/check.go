@@ -99,26 +99,35 @@ func (s Survey) checkVotes(v View, spare int) error {
 	if v.Peers == nil && v.Denied != nil { // The votes are unknown.
 		return nil
 	}
-	missing := slices.DeleteFunc(slices.Clone(v.Peers), access.Instance.Responsive)
 	quorum, _ := strconv.Atoi(v.Master["quorum"])
 	known := 1 + len(v.Peers)
-	usable, need := known-len(missing), max(quorum, known/2+1)
-	problem := fmt.Sprint("but an election needs ", need)
-	if usable >= need {
-		if len(missing) == 0 || usable-spare >= need {
-			return nil
+	need := max(quorum, known/2+1)
+	winsWithout := func(peers []access.Instance) bool {
+		if len(peers) == 0 {
+			return known >= need
 		}
+		return known-len(peers)-spare >= need
+	}
+	missing := slices.DeleteFunc(slices.Clone(v.Peers), access.Instance.Responsive)
+	if winsWithout(missing) {
+		return nil
+	}
+	running := slices.DeleteFunc(slices.Clone(missing), func(peer access.Instance) bool { return !s.has(peer["runid"]) })
+	rejecting := slices.DeleteFunc(slices.Clone(running), func(peer access.Instance) bool { return !answersWithErrors(peer) })
+	if len(rejecting) > 0 && !winsWithout(rejecting) {
+		return &Flaw{
+			Text: fmt.Sprintf("the Sentinel at %s rejects the Sentinel at %s", rejecting[0].Addr(), v.Addr),
+			Fix: "check the user on the first; then set sentinel-user and sentinel-pass on the second with SENTINEL CONFIG SET, " +
+				"even if they are correct, so that it reconnects",
+		}
+	}
+
+	usable, problem, advice := known-len(missing), fmt.Sprint("but an election needs ", need), v.missingAdvice()
+	if usable >= need {
 		problem = "which leaves none to spare for an election"
 	}
-	if i := slices.IndexFunc(missing, answersWithErrors); i >= 0 {
-		return &Flaw{
-			Text: fmt.Sprintf("the Sentinel at %s rejects the Sentinel at %s", missing[i].Addr(), v.Addr),
-			Fix:  "check the user on the first, and correct sentinel-user and sentinel-pass on the second with SENTINEL CONFIG SET",
-		}
-	}
-	advice := v.missingAdvice()
-	if i := slices.IndexFunc(missing, func(peer access.Instance) bool { return s.has(peer["runid"]) }); i >= 0 {
-		advice = fmt.Sprintf("the one at %s is running, so wait for them to reconnect; if this persists, check the network between them", missing[i].Addr())
+	if i := slices.IndexFunc(running, func(peer access.Instance) bool { return !answersWithErrors(peer) }); i >= 0 {
+		advice = fmt.Sprintf("the one at %s is running, so wait for them to reconnect; if this persists, check the network between them", running[i].Addr())
 	} else if known < len(s.Views) {
 		advice = "wait for it to discover the others; if this persists, " + checkAuth
 	}

@@ -53,6 +53,7 @@ func TestElectionAdvice(t *testing.T) {
 	peer := func(sinceReply string) []access.Instance {
 		return []access.Instance{{}, {"ip": "b", "port": "1", "runid": "b", "flags": "s_down", "last-ping-reply": sinceReply, "last-ok-ping-reply": "9000"}}
 	}
+	restarted := access.Instance{"ip": "c", "port": "1", "runid": "c", "flags": "disconnected"}
 	for want, c := range map[string]struct {
 		peers  []access.Instance
 		others []View
@@ -62,6 +63,10 @@ func TestElectionAdvice(t *testing.T) {
 		"none to spare for an election: the one at b:1 is running":   {peer("9000"), []View{{ID: "b"}}, false},
 		"an election needs 2: wait for it to discover the others":    {nil, []View{{ID: "b"}}, false},
 		"the Sentinel at b:1 rejects the Sentinel at a:1":            {peer("500"), []View{{ID: "b"}}, true},
+		// An unrelated Sentinel has taken over the address of one that was removed.
+		"run SENTINEL RESET": {peer("500"), nil, false},
+		// Five Sentinels can do without one that rejects the others.
+		"the one at c:1 is running": {append(peer("500"), access.Instance{}, restarted), []View{{ID: "b"}, {ID: "c"}}, false},
 	} {
 		v := View{Sentinel: &Sentinel{Addr: "a:1"}, View: access.View{Master: access.Instance{"quorum": "2"}}, Peers: c.peers}
 		err := Survey{Views: append([]View{v}, c.others...)}.CheckElection(1)

@@ -1,0 +1,96 @@
+package node
+
+import (
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// This file limits the failure of a shard to that shard's keys, in Plain mode.
+//
+// A sharding proxy passes on one shard's LOADING or READONLY, which looks just like the reply of a whole
+// server. The two need different treatment. A whole server must be marked as down, so that callers wait
+// quietly and the connection is replaced at a modest rate. So before such a reply counts as an outage, the
+// transport tries a no-op write on several random keys. If any succeeds, the node stays up.
+
+const (
+	// shardSamples is the number of random keys. If one of two shards has failed, one check in a million
+	// misses the other.
+	shardSamples = 20
+	// shardCheckLasts is how long a working shard is assumed to keep working.
+	shardCheckLasts = time.Second
+)
+
+// mayComeFromOneShard reports whether outage, which may be nil, is an error reply that a proxy could have
+// passed on from one of its shards.
+func (n *Node) mayComeFromOneShard(outage *nodeerr.Error) bool {
+	if outage == nil || !n.cfg.Plain || access.Indirect(n.addr) {
+		return false
+	}
+	rejectsConnection := outage.Permanent || outage.Code == nodeerr.TooManyClients || outage.Code == nodeerr.Protected
+	return nodeerr.IsServerError(outage) && !rejectsConnection
+}
+
+// isLimitedToShard reports whether a recent check has shown that other keys work despite outage.
+func (t *transport) isLimitedToShard(outage *nodeerr.Error) bool {
+	return t.node.mayComeFromOneShard(outage) && clock.Now().Mono() < t.shardWorksUntil
+}
+
+// findWorkingShard reports whether the node accepts writes to some keys, although it has rejected a request
+// in batch. It takes up to one round trip.
+func (t *transport) findWorkingShard(batch []pending) bool {
+	// After one full check, the single key in each probe is enough to notice a shard that recovers.
+	probeFailed := slices.ContainsFunc(batch, func(p pending) bool { return p.isPing() && p.reply.Err != nil })
+	if probeFailed && t.node.mayComeFromOneShard(t.node.Down()) {
+		return false
+	}
+
+	samples := make([]*redis.Cmd, shardSamples)
+	for i := range samples {
+		samples[i] = t.pipe.Do(t.node.ctx, "set", randomMissingKey(), 0, "px", 1, "xx")
+	}
+	_, _ = t.pipe.Exec(t.node.ctx)
+
+	wasExecuted := func(sample *redis.Cmd) bool { return sample.Err() == redis.Nil }
+	if !slices.ContainsFunc(samples, wasExecuted) {
+		return false
+	}
+	t.wait.answered = true
+	t.shardWorksUntil = clock.Now().Mono() + shardCheckLasts
+	return true
+}
+
+// pingRandomShard is like [Ping], whose fixed key could belong to a shard that stays down.
+func pingRandomShard() *Request { return pingKey(randomMissingKey()) }
+
+// randomMissingKey returns a key that does not exist.
+func randomMissingKey() string { return schema.NoKey + ":" + strconv.FormatUint(rand.Uint64(), 36) }
+
+// trackRejection keeps [Owner.rejectedAt] up to date with the request's reply from a node.
+func (p *pending) trackRejection(node int) {
+	switch {
+	case p.Op == protocol.Grant && !p.twice && nodeerr.IsServerError(p.reply.Err):
+		p.owner.rejectedAt.Or(uint64(quorum.Set(0).With(node)))
+	case p.reply.Vote == protocol.Granted && p.owner.wasRejectedAt(node):
+		p.owner.rejectedAt.And(^uint64(quorum.Set(0).With(node)))
+	}
+}
+
+func (o *Owner) wasRejectedAt(node int) bool { return quorum.Set(o.rejectedAt.Load()).Has(node) }
+
+// hasNothingToRelease reports whether a release that a working node has rejected can be dropped, because
+// the node rejected its grant too, or its key has expired. Otherwise every call on a failed shard would
+// add a release to the queue.
+func (p *pending) hasNothingToRelease(node int, now clock.Instant) bool {
+	return p.owner.wasRejectedAt(node) || p.expired(now)
+}

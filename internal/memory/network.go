@@ -38,11 +38,14 @@ type Network struct {
 	// ConnectLimit is the dialer's own timeout. If it is 0, only the context limits a dial.
 	ConnectLimit time.Duration
 
-	mu     sync.Mutex // guards the fields below, and lostAt of each connection
+	mu     sync.Mutex // guards the fields below, and the times of each connection
 	outage Outage
 	rtt    time.Duration
 	conns  []*tcpConn
 	dials  int
+
+	recoversAt   time.Time // when the last lost packet is retransmitted
+	earlyWriteAt time.Time // see [Network.HasEarlyWrite]
 }
 
 // Dialer returns a dialer whose connections cross the network. server returns the server that a new
@@ -111,6 +114,15 @@ func (n *Network) Dials() int {
 	return n.dials
 }
 
+// HasEarlyWrite reports whether an early write is still waiting for its reply. A write is early if it
+// follows another one on the same connection by less than a round trip. Writes at the same instant of
+// fake time count as one.
+func (n *Network) HasEarlyWrite() bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return time.Since(n.earlyWriteAt) < n.rtt
+}
+
 // SetRTT sets the round-trip time of all connections. Opening a connection takes one round trip.
 func (n *Network) SetRTT(rtt time.Duration) {
 	n.mu.Lock()
@@ -145,9 +157,23 @@ func (n *Network) Heal() {
 	defer n.mu.Unlock()
 	n.outage = NoOutage
 	for _, c := range n.conns {
-		time.AfterFunc(untilRetransmission(c.lostAt), func() { c.link.SetFault(Healthy) })
+		wait := untilRetransmission(c.lostAt)
+		time.AfterFunc(wait, func() { c.link.SetFault(Healthy) })
 		c.lostAt = time.Time{}
+
+		if wait > time.Until(n.recoversAt) {
+			n.recoversAt = time.Now().Add(wait)
+		}
 	}
+}
+
+// Drain blocks until a healed network has delivered what was written, even on closed connections.
+func (n *Network) Drain() {
+	n.mu.Lock()
+	wait := max(0, time.Until(n.recoversAt)) + n.rtt
+	n.mu.Unlock()
+
+	time.Sleep(wait)
 }
 
 // untilRetransmission returns how soon Linux next resends a segment that was first lost at the given
@@ -167,22 +193,38 @@ type tcpConn struct {
 	net.Conn
 	network *Network
 	link    Link
+	wroteAt time.Time // the time of the latest write
 	lostAt  time.Time // when the first write was lost in the current outage
 }
 
 // suffer applies an outage to the connection, and reports whether the connection can outlive it.
 func (c *tcpConn) suffer(outage Outage) (survives bool) {
+	isInFlight := time.Since(c.wroteAt) < c.link.Delay()
+	if outage == PacketLoss && isInFlight && c.lostAt.IsZero() {
+		c.lostAt = c.wroteAt
+	}
+
 	c.link.SetFault([...]Fault{Refusal: Cut, Hang: Hung, PacketLoss: Hung, DeadPath: BlackHole}[outage])
 	return outage != Refusal && outage != DeadPath
 }
 
 func (c *tcpConn) Write(p []byte) (int, error) {
-	c.network.mu.Lock()
-	if c.network.outage == PacketLoss && c.lostAt.IsZero() {
-		c.lostAt = time.Now()
-	}
-	c.network.mu.Unlock()
+	c.network.noteWrite(c)
 	return c.Conn.Write(p)
+}
+
+func (n *Network) noteWrite(c *tcpConn) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+
+	now := time.Now()
+	if n.outage == PacketLoss && c.lostAt.IsZero() {
+		c.lostAt = now
+	}
+	if gap := now.Sub(c.wroteAt); gap > 0 && gap < 2*c.link.Delay() {
+		n.earlyWriteAt = now
+	}
+	c.wroteAt = now
 }
 
 // SyscallConn lets go-redis detect that the server has closed an idle connection.

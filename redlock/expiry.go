@@ -11,8 +11,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
-// This file gives leases an expiry. Such a lease keeps its short TTL and is renewed as usual, so the
-// expiry has no bearing on its validity; see [protocol.Attempt.KeyTTL].
+// This file gives leases an expiry. The rules are in package protocol's expiry.go.
 
 // WithExpiry returns a derived [Locker] whose leases are lost d after they were acquired, unless
 // they are unlocked first or [Lease.ExtendFor] moves that time.
@@ -21,9 +20,14 @@ import (
 // [Config.MaxTTL]. If d is below 10ms, every locking method returns an error, as does
 // [Locker.Spread] for any expiry.
 //
-// A lease can also end early, in a crash, an outage or [Locker.Close]. In [Plain] mode, its key
-// then stays locked until the expiry, as with redsync, unless [Lease.Unlock] is called before Close.
-// In [Fenced] mode, the key is free within the TTL, so the work must use [Lease.Context].
+// In [Fenced] mode, a crash, an outage or [Locker.Close] frees the key within the TTL, so the work must
+// use [Lease.Context]. In [Plain] mode, the key stays locked until the expiry, as with redsync, unless
+// [Lease.Unlock] is called before Close.
+//
+// A Plain lock whose expiry exceeds the TTL takes two round trips. Unless [Lease.Context] or
+// [Lease.Done] is called, as it is by [Locker.Do], its lease survives an outage and may be left to expire.
+// All such leases of a Locker share ten renewals per second. One that gets none is lost after four fifths
+// of d, to allow for clock drift.
 func (l *Locker) WithExpiry(d time.Duration) *Locker {
 	s := l.settings
 	s.expiry, s.invalid = d, cmp.Or(checkExpiry(d), s.invalid)
@@ -80,4 +84,9 @@ func endingOf(p *protocol.Params) *ending {
 		return keepKeys
 	}
 	return deleteKeys
+}
+
+// keyOutlastsTTL reports whether an expiry may keep the key for more than another TTL. mu must be held.
+func (a *attempt) keyOutlastsTTL(now clock.Instant) bool {
+	return a.machine.LongestKeyTTL(now) > a.machine.TTL
 }

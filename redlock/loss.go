@@ -28,6 +28,8 @@ func (a *attempt) whyLost() string {
 	switch failed := a.extendState().failed; {
 	case a.machine.HeldTooLong(a.extends.revokedAt) && a.params().Expires:
 		return fmt.Sprintf("reached its expiry of %v", a.params().MaxHold)
+	case a.machine.WasLeftToExpire(a.extends.revokedAt):
+		return fmt.Sprintf("reached its expiry of %v, less the allowance for clock drift", a.params().MaxHold)
 	case a.machine.HeldTooLong(a.extends.revokedAt):
 		return "reached the MaxHold limit"
 	case failed.blocksMajority(isRefusal):

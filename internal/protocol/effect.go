@@ -11,7 +11,7 @@ type EffectKind uint8
 
 const (
 	// Send asks the caller to send Op to Nodes as part of Round. If Round is 0, the replies are not
-	// needed. Fence is set for Grant, Regrant and WriteBack.
+	// votes. Fence is set for Grant, Regrant and WriteBack.
 	Send EffectKind = iota + 1
 	// Decided means that the lease has been acquired or never will be. After Finish, it means that
 	// the caller should stop waiting.
@@ -22,6 +22,9 @@ const (
 	// window remains valid unless an Ended effect follows.
 	NotExtended
 	Ended // a held lease has ended
+	// RenewalDue asks the caller to call Extend when its budget allows. It replaces the background renewal
+	// of a lease that does not depend on it; see [Attempt.ReliesOnExpiry].
+	RenewalDue
 )
 
 // Effect is an action that the caller must carry out.

@@ -6,7 +6,7 @@ type Op uint8
 const (
 	None      Op = iota // no request
 	Grant               // store the owner under the key, unless another owner is there
-	WriteBack           // store the lease's fencing token on a node that granted a smaller one (R5)
+	WriteBack           // store the lease's fencing token (R5), or in Plain mode its expiry, after a grant
 	Undo                // a Release for an owner that lost its round or its lease (R4)
 	Read                // read without changing any lock
 	RepairKey           // perform one step of a repair

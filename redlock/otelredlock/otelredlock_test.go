@@ -439,3 +439,20 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 		}
 	}
 }
+
+// A lock that is left to expire raises no alert, unless its holder was watching.
+func TestLockLeftToExpireIsNotLost(t *testing.T) {
+	observe(t, func(t *testing.T, o *observed) {
+		o.cfg.Mode = redlock.Plain
+		l := o.Locker(o.cfg).WithExpiry(15 * time.Second)
+		o.lock(l, "left")
+		<-o.lock(l, "watched").Done()
+
+		_, values := o.collect()
+		for name, want := range map[string]int64{"redlock.lease.lost": 1, "redlock.lease.hold expired": 1, "redlock.lease.held": 0} {
+			if values[name] != want {
+				t.Errorf("%s: got %d, want %d", name, values[name], want)
+			}
+		}
+	})
+}

@@ -1,0 +1,152 @@
+package protocol
+
+import (
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// This file implements expiries. In Fenced mode, an expiry only limits how long the lease is renewed. In
+// Plain mode, the nodes also keep the key until then, which can be far longer than the TTL. A node may
+// execute an abandoned request at any time, so three rules apply:
+//
+//  1. A request that can create a key carries only the TTL. The expiry follows in a renewal, once the node
+//     has answered (R4).
+//  2. A renewal never shortens a key, unless SetExpiry has just moved the expiry earlier. A node that has
+//     left such a request unanswered never again counts for more than the TTL (R7).
+//  3. A holder that is watching its lease is told within a TTL if renewals fail (R8). Any other lease is
+//     valid for as long as a majority keeps its key, less drift.
+
+// keptKey is the extra state of a lease whose key the nodes keep until its expiry.
+type keptKey struct {
+	firstRound uint32       // the first round that carries the current expiry
+	isStored   bool         // a majority has confirmed the current expiry
+	shortens   bool         // the expiry has moved earlier, and no majority has answered since
+	mayShrink  quorum.Set   // the nodes that have reported [Reply.MayShrink]
+	longest    clock.Window // closes at the latest expiry that any node was sent
+}
+
+// SetExpiry makes a held lease expire d from now, and be renewed until then. The nodes learn of it in
+// the next renewal round.
+func (a *Attempt) SetExpiry(now clock.Instant, d time.Duration) {
+	before := a.KeyTTL(now)
+
+	p := *a.p
+	p.MaxHold = d
+	p.Expires = true
+	p.Renew = true
+	a.p = &p
+	a.holding = clock.Window{Start: now, Length: d}
+
+	if !p.KeepsKey() {
+		return
+	}
+	a.keepKey(now)
+	if a.KeyTTL(now) < before {
+		a.kept.shortens = true
+	}
+}
+
+// keepKey records that the next round will tell the nodes a new expiry.
+func (a *Attempt) keepKey(now clock.Instant) {
+	if a.kept == nil {
+		a.kept = &keptKey{}
+	}
+	a.kept.firstRound = a.lastRound + 1
+	a.kept.isStored = false
+	a.kept.longest = clock.Window{Start: now, Length: max(a.p.MaxHold, a.kept.longest.Left(now))}
+	a.awaitsBudget = false
+}
+
+// KeyTTL returns the TTL for a renewal that is sent now. It is never less than a.TTL, so a window that
+// relies on a.TTL is safe in whatever order the renewals arrive.
+func (a *Attempt) KeyTTL(now clock.Instant) time.Duration {
+	if !a.p.KeepsKey() {
+		return a.TTL
+	}
+
+	left := a.p.MaxHold
+	if a.State.wasHeld() {
+		left = a.holding.Left(now)
+	}
+	roundedUp := (left + time.Millisecond - 1).Truncate(time.Millisecond)
+	return max(a.TTL, roundedUp)
+}
+
+// LongestKeyTTL returns how long any node may still keep the key if it is not released.
+func (a *Attempt) LongestKeyTTL(now clock.Instant) time.Duration {
+	if a.kept == nil {
+		return a.TTL
+	}
+	return max(a.TTL, a.kept.longest.Left(now))
+}
+
+// Shortens reports whether the renewal in the given round may make the key expire sooner.
+func (a *Attempt) Shortens(round uint32) bool {
+	return a.kept != nil && a.kept.shortens && round >= a.kept.firstRound
+}
+
+// Watch records that the holder is waiting for the end of the lease, which from now on is valid for
+// at most one TTL after each renewal.
+func (a *Attempt) Watch(now clock.Instant) {
+	if a.isWatched {
+		return
+	}
+	a.isWatched = true
+	a.awaitsBudget = false
+	if a.kept == nil {
+		return
+	}
+
+	// The last renewal may have been long ago, and the next one needs the usual time to succeed.
+	age := min(now.Sub(a.window.Start), RenewalInterval(a.TTL))
+	a.shrinkWindow(now, newWindow(now.Add(-age), a.TTL))
+}
+
+// ReliesOnExpiry reports whether the lease stays valid without renewals, which then serve only to notice
+// a deleted key and to restore it on a restarted node.
+func (a *Attempt) ReliesOnExpiry() bool {
+	return !a.isWatched && a.hasLongExpiry() && a.kept != nil && a.kept.isStored
+}
+
+// WasLeftToExpire reports whether a lease that was lost at the given time had simply reached its expiry,
+// or the allowance for drift before it, while nobody was watching. That is a normal way to use a lock.
+func (a *Attempt) WasLeftToExpire(at clock.Instant) bool {
+	if a.State != Lost || a.isWatched || !a.p.KeepsKey() {
+		return false
+	}
+	return a.HeldTooLong(at) || (a.ReliesOnExpiry() && a.window.Left(at) == 0)
+}
+
+// hasLongExpiry reports whether the nodes must keep the key for longer than a grant lasts.
+func (a *Attempt) hasLongExpiry() bool {
+	return a.p.KeepsKey() && a.p.MaxHold-a.TTL >= time.Millisecond
+}
+
+// onKeyCreated sends the expiry to a node that has granted the key to a lease that is already held.
+func (a *Attempt) onKeyCreated(out *Effects, now clock.Instant, node int) {
+	if a.State == Held && a.hasLongExpiry() && a.KeyTTL(now) > a.TTL {
+		out.add(Effect{Kind: Send, Op: WriteBack, Nodes: quorum.Set(0).With(node)})
+	}
+}
+
+// confirmExpiry records that a majority has renewed the key in the newest round. It returns the TTL on
+// which the holder may rely, measured from the start of that round.
+func (a *Attempt) confirmExpiry() time.Duration {
+	kept := a.kept
+	if kept == nil || a.round.ID < kept.firstRound {
+		return a.TTL
+	}
+	kept.shortens = false
+
+	if !a.rule.Won(a.round.granted &^ kept.mayShrink) {
+		return a.TTL
+	}
+	kept.isStored = true
+
+	if a.isWatched {
+		return a.TTL
+	}
+	return a.KeyTTL(a.round.time.Start)
+}

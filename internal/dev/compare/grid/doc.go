@@ -1,7 +1,7 @@
 // Package grid runs the scenarios that make compare judges. Each cell of the grid combines an
 // operation, an event, the event's timing and a setup. A run of a cell records what the caller saw.
 //
-// The scenarios run in fake time, so they live in test files. They are also compiled against
+// The scenarios run in fake time, so a test must call [Run]. They are also compiled against
 // released revisions, and may therefore use only the exported API of package redlock and the
 // packages that the compare command copies along with them.
 package grid

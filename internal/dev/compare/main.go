@@ -1,6 +1,7 @@
-// Command compare lists what has become worse for callers since a revision. It runs the scenarios of
-// package grid against the working tree and against that revision, and compares what the callers
-// saw. Run it from the repository root, normally through make compare.
+// Command compare lists what has become worse for callers since a revision, or is worse than with
+// redsync. It runs the scenarios of package grid against the working tree and against that base, and
+// compares what the callers saw and what it cost the servers.
+// Run it from the repository root, normally through make compare.
 //
 // A single run of a cell can be unlucky, for example with the jitter of a backoff. So a cell that
 // looks worse is sampled again, and is reported only if the difference persists.
@@ -23,22 +24,26 @@ import (
 	"github.com/quorumlock/quorumlock/internal/parallel"
 )
 
-// stages are the numbers of samples after which a cell that looks worse is judged again.
-var stages = []int{3, enoughSamples, 40}
+// sampleCounts are the numbers of samples after which a cell is judged, for as long as it looks worse.
+var sampleCounts = []int{1, 3, enoughSamples, 40}
+
+// redsync is the only base that is not a revision.
+const redsync = "redsync"
 
 type options struct {
-	base, cells string
-	full, json  bool
+	base, cells         string
+	full, json, figures bool
 }
 
 func main() {
 	log.SetFlags(0)
 	log.SetPrefix("compare: ")
 	var o options
-	flag.StringVar(&o.base, "base", "", "the `REVISION` to compare with")
+	flag.StringVar(&o.base, "base", "", "the `REVISION` to compare with, or "+redsync)
 	flag.StringVar(&o.cells, "cells", "", "compare only the cells that match this `REGEXP`")
 	flag.BoolVar(&o.full, "full", false, "run every operation in every setup")
 	flag.BoolVar(&o.json, "json", false, "print the result as JSON")
+	flag.BoolVar(&o.figures, "figures", false, "print every measure of the chosen cells, worse or not")
 	flag.Parse()
 	if o.base == "" || flag.NArg() > 0 {
 		flag.Usage()
@@ -67,16 +72,21 @@ func compare(ctx context.Context, o options) (report, error) {
 		return report{}, err
 	}
 	defer os.RemoveAll(dir)
+
 	log.Printf("building the grid for %s and for the working tree", o.base)
-	old, err := buildRevision(ctx, dir, o.base)
+	old, err := buildBase(ctx, dir, o.base)
 	if err != nil {
 		return report{}, err
 	}
-	now, err := build(ctx, dir, "tree", ".")
+	now, err := build(ctx, dir, "tree", ".", gridPackage)
 	if err != nil {
 		return report{}, err
 	}
-	applicable := slices.DeleteFunc(tradeoffs, func(t tradeoff) bool { return !isAncestor(ctx, o.base, t.since) })
+	if err := now.checkEarlyWrites(ctx, o); err != nil {
+		return report{}, err
+	}
+
+	applicable := slices.DeleteFunc(tradeoffs, func(t tradeoff) bool { return !t.appliesTo(ctx, o.base) })
 	return findWorse(ctx, old, now, applicable, o)
 }
 
@@ -85,16 +95,29 @@ func findWorse(ctx context.Context, old, now *program, tradeoffs []tradeoff, o o
 	sample := func(cells []string, total int) error {
 		return cmp.Or(parallel.Map([]*program{old, now}, func(p *program) error { return p.sample(ctx, o, cells, total) })...)
 	}
-	log.Print("running every cell once")
-	if err := sample(nil, 1); err != nil {
+
+	stages := sampleCounts
+	if o.figures {
+		stages = stages[slices.Index(stages, enoughSamples):]
+	}
+
+	log.Print("running every cell")
+	if err := sample(nil, stages[0]); err != nil {
 		return report{}, err
 	}
-	suspects := slices.Sorted(maps.Keys(now.results))
+	suspects := slices.Sorted(maps.Keys(old.results)) // An old revision cannot run every cell.
 	if len(suspects) == 0 {
 		return report{}, fmt.Errorf("no cell matches %q", o.cells)
 	}
+
 	r := newReport(o.base, len(suspects))
-	for stage := 0; ; stage++ {
+	if o.figures {
+		for _, cell := range suspects {
+			r.Figures = append(r.Figures, differences(cell, old.results[cell], now.results[cell])...)
+		}
+	}
+
+	for stage := 1; ; stage++ {
 		isLast := stage == len(stages)
 		suspects = slices.DeleteFunc(suspects, func(cell string) bool {
 			return r.settle(judge(cell, old.results[cell], now.results[cell]), tradeoffs, isLast)

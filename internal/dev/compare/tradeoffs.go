@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	_ "embed"
 	"fmt"
 	"regexp"
@@ -14,9 +15,17 @@ var tradeoffsText string
 
 // tradeoff is an intended change for the worse. tradeoffs.txt describes the format.
 type tradeoff struct {
-	since    string // the last revision that behaves better
+	since    string // the last revision that behaves better, or redsync
 	reason   string
 	patterns []pattern
+}
+
+// appliesTo reports whether t can explain a difference from base.
+func (t tradeoff) appliesTo(ctx context.Context, base string) bool {
+	if base == redsync || t.since == redsync {
+		return base == t.since
+	}
+	return isAncestor(ctx, base, t.since)
 }
 
 // pattern selects the differences that a trade-off explains.
@@ -55,7 +64,8 @@ func parseTradeoffs(text string) (all []tradeoff, _ error) {
 		switch last := len(all) - 1; {
 		case key == "" || strings.HasPrefix(key, "#"):
 		case key == "since" && value != "":
-			all, limit = append(all, tradeoff{since: value}), nil
+			all = append(all, tradeoff{since: value})
+			limit = nil
 		case key == "limit" && last >= 0:
 			limit, err = parseLimit(value)
 		case key == "reason" && last >= 0:

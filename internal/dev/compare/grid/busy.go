@@ -43,13 +43,6 @@ func busyCells() (all []cell) {
 			}
 		}
 	}
-	// These calls overlap so much that most of their requests are sent early.
-	dense := operation{name: "Overlapping calls", play: traffic{interval: 20 * ms, deadline: patience, lock: (*redlock.Locker).TryLock}.play}
-	for _, event := range named("connection reset", "backup", "hang for 1.5s", "dead path for 4s") {
-		all = append(all,
-			cell{dense, event, duringWork, setup{name: "70 ms", nodes: 1, rtt: 70 * ms}},
-			cell{dense, event, duringWork, setup{name: "Plain, 70 ms", nodes: 1, rtt: 70 * ms, cfg: plain}})
-	}
 	return all
 }
 
@@ -77,9 +70,15 @@ func (tr traffic) play(s *scene) {
 		calls.Go(func() {
 			ctx, cancel := context.WithTimeout(s.t.Context(), tr.deadline)
 			defer cancel()
-			switch lease, err := tr.lock(lockers[i%len(lockers)], ctx, fmt.Sprint("own/", i)); {
+
+			own := fmt.Sprint("own/", i)
+			hold := s.keys.add(own)
+			lease, err := tr.lock(lockers[i%len(lockers)], ctx, own)
+			switch {
 			case err == nil:
-				if time.Sleep(50 * ms); lease.Unlock(s.t.Context()) != nil {
+				hold.keepFor(50 * ms)
+				time.Sleep(50 * ms)
+				if lease.Unlock(s.t.Context()) != nil {
 					failedUnlocks.Add(1)
 				}
 			case !tr.contended || !errors.Is(err, redlock.ErrHeld):

@@ -42,6 +42,7 @@ func named(names ...string) (some []event) {
 	return some
 }
 
+func hasExpiry(s setup) bool   { return s.expiry > 0 }
 func hasMinority(s setup) bool { return s.nodes > 1 }
 func hasReplicas(s setup) bool { return s.cfg.Replicas > 0 }
 
@@ -94,10 +95,14 @@ func (s *scene) backUp() {
 }
 
 // leaveStaleKey makes the nearest node store the key of a holder whose release it has missed.
-func (s *scene) leaveStaleKey() {
-	server := s.masters()[0]
-	_ = server.Set(s.key, "0b5e7a1c-5f2d-4c3b-9a8e-7d6c5b4a3f2e")
-	server.SetTTL(s.key, time.Hour)
+func (s *scene) leaveStaleKey() { storeForeignLock(s.masters()[:1], s.key) }
+
+// storeForeignLock locks key for an hour, for a holder that sends no commands.
+func storeForeignLock(servers []*memory.Node, key string) {
+	for _, server := range servers {
+		_ = server.Set(key, "0b5e7a1c-5f2d-4c3b-9a8e-7d6c5b4a3f2e")
+		server.SetTTL(key, time.Hour)
+	}
 }
 
 // failoverTime is about how long Sentinels with the manual's settings take to replace a master.

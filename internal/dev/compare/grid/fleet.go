@@ -75,6 +75,8 @@ func (s *scene) playFleet(count int) {
 		time.Sleep(s.upTo(100 * ms))
 	}
 	time.Sleep(time.Second + s.upTo(time.Second))
+	s.client = newPort(s.locker, s.setup)
+	s.takeUsage()
 	s.handshakes.Store(0)
 	s.beginEvent()
 	time.Sleep(redlock.DefaultTTL + time.Second)

@@ -17,9 +17,11 @@ type operation struct {
 	prepare func(ctx context.Context, s *scene)
 	// play, if set, replaces the whole scene, for an operation that consists of many calls.
 	play func(s *scene)
+	// timings, if set, are the only times at which an event can begin.
+	timings []timing
 
 	plain      bool // it works in Plain mode
-	noWork     bool // it takes no lock, so an event can only begin before the call
+	exits      bool // the process exits right after it, whatever the timing
 	inRealTime bool // it needs real sockets
 	setsUp     bool // it runs on nodes that have not been initialized
 }
@@ -41,15 +43,15 @@ var operations = []operation{
 	{name: "Spread", run: spread},
 	{name: "Detach", run: detach},
 	{name: "Resume", prepare: leaveTicket, run: func(ctx context.Context, s *scene) error { return s.hold(s.locker.Resume(ctx, s.ticket)) }},
-	{name: "UnlockTicket", noWork: true, prepare: leaveTicket, run: func(ctx context.Context, s *scene) error {
+	{name: "UnlockTicket", timings: onlyBefore, prepare: leaveTicket, run: func(ctx context.Context, s *scene) error {
 		_, err := s.locker.UnlockTicket(ctx, s.ticket)
 		return err
 	}},
-	{name: "Check", plain: true, noWork: true, run: func(ctx context.Context, s *scene) error {
+	{name: "Check", plain: true, timings: onlyBefore, run: func(ctx context.Context, s *scene) error {
 		_, err := s.locker.Check(ctx)
 		return err
 	}},
-	{name: "Init", noWork: true, setsUp: true, run: func(ctx context.Context, s *scene) error { return s.locker.Init(ctx) }},
+	{name: "Init", timings: onlyBefore, setsUp: true, run: func(ctx context.Context, s *scene) error { return s.locker.Init(ctx) }},
 }
 
 // hold works under the lease that a locking call has returned, and unlocks it.
@@ -65,6 +67,9 @@ func (s *scene) hold(lease *redlock.Lease, err error) error {
 func occupyKey(ctx context.Context, s *scene) {
 	lease, err := s.other.Lock(ctx, s.key)
 	s.must(err)
+
+	hold := s.keys.add(s.key)
+	hold.keepFor(2 * time.Second)
 	time.AfterFunc(2*time.Second, func() { _ = lease.Unlock(ctx) })
 }
 

@@ -3,11 +3,9 @@ package grid
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -28,8 +26,9 @@ const (
 // scene is one run of a cell.
 type scene struct {
 	cell
-	t      *testing.T
-	random *rand.Rand
+	t       *testing.T
+	random  *rand.Rand
+	library Library // nil for package redlock
 
 	servers  []*memory.Node    // the first master of each node
 	group    *memory.Group     // the servers of the only node, if it has replicas
@@ -41,8 +40,9 @@ type scene struct {
 	handshakes     atomic.Int64
 	handshakesHang atomic.Bool // a handshake that begins now never ends
 
-	locker      *redlock.Locker // the process under test
-	other       *redlock.Locker // a process that has a healthy network
+	client      Client          // the process under test
+	locker      *redlock.Locker // the same process; nil if the setup has an expiry
+	other       *redlock.Locker // a process that has a healthy network; nil if the setup has an expiry
 	key, ticket string
 
 	began     time.Time      // when the current call began
@@ -50,43 +50,70 @@ type scene struct {
 	happening sync.WaitGroup // the event, and the measurement of the recovery after it
 	eventOver chan struct{}  // nil until the event has begun
 
+	keys               *keyWatch
+	warnings           logCounter
+	hasRecordedUsage   bool
+	eventMetEarlyWrite bool // an early write was in flight when the event began
+
 	mu   sync.Mutex
 	seen map[string]float64 // guarded by mu
 }
 
-// play runs the cell inside a bubble, and returns what the program saw. In every measure, less is
-// better: it is a number of seconds, a share, another number, or 1 for something that went wrong.
-func (c cell) play(t *testing.T, seed uint64) map[string]float64 {
-	s := &scene{cell: c, t: t, random: rand.New(rand.NewPCG(seed, 0)), key: keyPrefix + "key", seen: make(map[string]float64)}
+// play runs the cell inside a bubble, and returns the finished scene.
+func (c cell) play(t *testing.T, library Library, seed uint64) *scene {
+	s := &scene{
+		cell: c, t: t, library: library, key: keyPrefix + "key",
+		random: rand.New(rand.NewPCG(seed, 0)),
+		seen:   make(map[string]float64),
+	}
+
 	if c.operation.play != nil {
 		c.operation.play(s)
-		return s.seen
+	} else {
+		s.playOperation()
 	}
+
+	if !c.operation.inRealTime {
+		s.recordAftermath()
+	}
+	return s
+}
+
+// playOperation runs the operation once, and then lets the process exit.
+func (s *scene) playOperation() {
 	s.start()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	s.keys.add(s.key)
+	ctx, cancel := context.WithTimeout(s.t.Context(), patience)
 	defer cancel()
-	if c.timing == beforeCall {
+
+	if s.timing == beforeCall {
 		s.beginEvent()
 		time.Sleep(ms + s.upTo(100*ms))
 	}
+
 	s.began = time.Now()
-	err := c.operation.run(ctx, s)
+	err := s.operation.run(ctx, s)
 	if s.worked {
 		s.recordCall("ending the lease", s.began, err)
 	} else {
 		s.recordCall("the call", s.began, err)
 	}
+
 	closing := s.began // At exit, it does not matter which of the two calls waits for the release.
-	if c.timing != atExit {
+	if !s.exitsAtOnce() {
 		s.happening.Wait()
 		time.Sleep(2 * time.Second)
 		closing = time.Now()
 	}
-	s.recordCall("Close", closing, s.locker.Close())
+	s.recordCall("Close", closing, s.client.Close())
 	s.happening.Wait()
-	s.recordLeftKey()
-	return s.seen
+
+	if !hasExpiry(s.setup) { // Otherwise the key may be meant to stay.
+		s.recordLeftKey()
+	}
 }
+
+func (s *scene) exitsAtOnce() bool { return s.timing == atExit || s.operation.exits }
 
 // startServers creates the nodes and the networks that lead to them.
 func (s *scene) startServers() {
@@ -101,23 +128,35 @@ func (s *scene) startServers() {
 		s.group = memory.NewGroup(s.servers[0], s.newServer("replica-1:6379"), s.newServer("replica-2:6379"))
 	}
 	s.setRTT(s.setup.rtt)
+	s.keys = watchKeys(s.t.Context(), s.masters)
 }
 
-// start creates the nodes and both processes, and lets the process under test open its connections.
+// start creates the nodes and the processes, and lets the process under test open its connections. The
+// commands of that first lock are not counted.
 func (s *scene) start() {
 	s.startServers()
-	s.locker = s.newLocker(s.dialer)
-	if s.operation.setsUp {
-		return
-	}
 	ctx := s.t.Context()
-	s.other = s.newLocker(func(i int) memory.Dialer { return s.dialerAcross(new(memory.Network), i) })
-	s.must(s.other.Init(ctx))
+
+	if hasExpiry(s.setup) {
+		s.client = s.newClient(s.dialer)
+	} else {
+		s.locker = s.newLocker(s.dialer)
+		s.client = newPort(s.locker, s.setup)
+		if s.operation.setsUp {
+			return
+		}
+		s.other = s.newLocker(s.healthyDialer)
+		s.must(s.other.Init(ctx))
+	}
+
 	began := time.Now()
-	lease, err := s.locker.Lock(ctx, "first")
-	s.recordCall("the first lock", began, err)
-	s.must(lease.Unlock(ctx))
+	mutex, err := s.client.Lock(ctx, "first", untilDone)
+	s.must(err)
+	s.recordCall("the first lock", began, nil)
+	s.must(mutex.Unlock(ctx))
 	time.Sleep(s.upTo(3 * time.Second))
+
+	s.takeUsage()
 	if s.operation.prepare != nil {
 		s.operation.prepare(ctx, s)
 	}
@@ -143,12 +182,32 @@ func (s *scene) dialer(node int) memory.Dialer {
 	return dial
 }
 
+func (s *scene) healthyDialer(node int) memory.Dialer {
+	return s.dialerAcross(new(memory.Network), node)
+}
+
 func (s *scene) dialerAcross(network *memory.Network, node int) memory.Dialer {
 	return network.Dialer(func() *memory.Node { return s.masters()[node] })
 }
 
+func (s *scene) newClient(dialer func(node int) memory.Dialer) Client {
+	if s.library != nil {
+		return s.library(s.newRedisClients(dialer), s.setup.expiry)
+	}
+	return newPort(s.newLocker(dialer), s.setup)
+}
+
 func (s *scene) newLocker(dialer func(node int) memory.Dialer) *redlock.Locker {
-	var clients []*redis.Client
+	cfg := s.setup.cfg
+	cfg.Logger = slog.New(slog.NewTextHandler(&s.warnings, &slog.HandlerOptions{Level: slog.LevelWarn}))
+
+	l, err := redlock.New(s.newRedisClients(dialer), cfg)
+	s.must(err)
+	s.t.Cleanup(func() { _ = l.Close() })
+	return l
+}
+
+func (s *scene) newRedisClients(dialer func(node int) memory.Dialer) (clients []*redis.Client) {
 	for i, server := range s.servers {
 		o := &redis.Options{
 			Addr: server.Name, Dialer: dialer(i),
@@ -161,12 +220,7 @@ func (s *scene) newLocker(dialer func(node int) memory.Dialer) *redlock.Locker {
 		s.t.Cleanup(func() { _ = client.Close() })
 		clients = append(clients, client)
 	}
-	cfg := s.setup.cfg
-	cfg.Logger = slog.New(slog.DiscardHandler)
-	l, err := redlock.New(clients, cfg)
-	s.must(err)
-	s.t.Cleanup(func() { _ = l.Close() })
-	return l
+	return clients
 }
 
 // masters returns the current master of each node.
@@ -187,6 +241,10 @@ func (s *scene) setRTT(rtt time.Duration) {
 func (s *scene) work(ctx context.Context) error {
 	s.recordCall("the call", s.began, nil)
 	s.worked = true
+	hold := s.keys.add(s.key)
+	hold.keepFor(untilReleased)
+	defer hold.end()
+
 	if s.setup.slowRTT > 0 {
 		s.setRTT(s.setup.slowRTT)
 		sleep(ctx, 8*time.Second)
@@ -217,72 +275,18 @@ func (s *scene) beginEvent() {
 	s.happening.Go(func() {
 		s.event.run(s)
 		close(s.eventOver)
-		if s.timing == atExit || s.setup.slowRTT > 0 || s.operation.setsUp {
+		if s.exitsAtOnce() || s.setup.slowRTT > 0 || s.operation.setsUp {
 			return
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), patience)
 		defer cancel()
 		over := time.Now()
-		lease, err := s.locker.Lock(ctx, "next")
+		mutex, err := s.client.Lock(ctx, "next", untilDone)
 		s.recordCall("the next lock", over, err)
-		_ = lease.Unlock(ctx)
+		if err == nil {
+			_ = mutex.Unlock(ctx)
+		}
 	})
-}
-
-// recordLeftKey records how long the key remains unavailable to others after the process has exited.
-func (s *scene) recordLeftKey() {
-	time.Sleep(s.setup.rtt + s.setup.slowRTT + 10*ms) // Requests may still be in flight.
-	var left []time.Duration
-	for _, server := range s.masters() {
-		ttl := time.Duration(0)
-		if _, err := server.Get(s.key); err == nil {
-			ttl = server.TTL(s.key)
-		}
-		left = append(left, ttl)
-	}
-	slices.Sort(left)
-	s.record("seconds that the key stays locked", left[len(left)/2].Seconds())
-}
-
-func (s *scene) recordLost(leases []*redlock.Lease) {
-	lost := 0.0
-	for _, lease := range leases {
-		if lease.Err() != nil {
-			lost++
-		}
-	}
-	s.record("share of leases lost", lost/float64(len(leases)))
-}
-
-// recordCall records the result of a call and its duration. A call that succeeds may take longer than
-// one that used to fail, so each result has a duration of its own.
-func (s *scene) recordCall(name string, began time.Time, err error) {
-	result := "succeeds"
-	if err != nil {
-		result = "fails"
-		s.record(name+" fails", 1)
-		s.record(name+" fails with "+kindOf(err), 1)
-	}
-	s.record("seconds until "+name+" "+result, time.Since(began).Seconds())
-}
-
-// kindOf names the error that a program would match first.
-func kindOf(err error) string {
-	switch {
-	case errors.Is(err, redlock.ErrLost):
-		return "ErrLost"
-	case errors.Is(err, redlock.ErrHeld):
-		return "ErrHeld"
-	case errors.Is(err, redlock.ErrNoQuorum):
-		return "ErrNoQuorum"
-	}
-	return "another error"
-}
-
-func (s *scene) record(measure string, value float64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.seen[measure] = value
 }
 
 // upTo returns a random duration below d. Both revisions draw the same ones.

@@ -18,15 +18,17 @@ type setup struct {
 	connectLimit time.Duration
 	dialTime     time.Duration // how much longer than a round trip each dial of the process under test takes
 	hasHandshake bool          // each dial of the process under test ends with a handshake
+	// expiry, if set, applies to every lock. The program then uses only a [Client].
+	expiry   time.Duration
+	meetsAll bool // it meets every combination of operation, event and timing
 }
 
 const ms = time.Millisecond
 
 var plain = redlock.Config{Mode: redlock.Plain}
 
-// The first setup, and the README's, meet every combination of operation, event and timing.
 var setups = []setup{
-	{name: "3 nodes", nodes: 3, rtt: ms, connectLimit: redlock.DefaultNodeTimeout},
+	{name: "3 nodes", nodes: 3, rtt: ms, connectLimit: redlock.DefaultNodeTimeout, meetsAll: true},
 	{name: "1 node", nodes: 1, rtt: ms},
 	{name: "2 replicas", nodes: 1, rtt: ms, cfg: redlock.Config{Replicas: 2}},
 	{name: "70 ms", nodes: 1, rtt: 70 * ms},
@@ -37,7 +39,7 @@ var setups = []setup{
 	{name: "NodeTimeout 2 s", nodes: 1, rtt: ms, cfg: redlock.Config{NodeTimeout: 2 * time.Second}, connectLimit: 2 * time.Second},
 	{name: "TTL 3 s", nodes: 1, rtt: ms, cfg: redlock.Config{TTL: 3 * time.Second}},
 	{name: "TTL 30 s", nodes: 1, rtt: ms, cfg: redlock.Config{TTL: 30 * time.Second}},
-	{name: "Plain", nodes: 1, rtt: ms, cfg: plain},
+	{name: "Plain", nodes: 1, rtt: ms, cfg: plain, meetsAll: true},
 	{name: "Plain, 3 nodes", nodes: 3, rtt: ms, cfg: plain},
 	{name: "Plain, 70 ms", nodes: 1, rtt: 70 * ms, cfg: plain},
 	{name: "Plain, 300 ms", nodes: 1, rtt: 300 * ms, cfg: plain},
@@ -55,3 +57,5 @@ const (
 )
 
 var timings = []timing{beforeCall, duringWork, afterWork, atExit}
+
+var onlyBefore = []timing{beforeCall}

@@ -88,9 +88,7 @@ func prepareServerInUse(s *site) {
 	s.prepareOne(func(st *step) {
 		output := st.run()
 		s.wantOutput(output, "ends by itself")
-		if strings.Contains(output, "redlock init") {
-			s.t.Errorf("the command recommends redlock init for a server that is in use:\n%s", output)
-		}
+		s.wantOutput(output, "only if no client has ever held a lock")
 	})
 	crash(server)
 	boot(server)

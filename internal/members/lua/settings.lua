@@ -1,6 +1,6 @@
 -- settings: replaces the meta key of a node, if nobody else has changed it.
 --
--- KEYS   quorumlock:meta
+-- KEYS   quorumlock:meta; optionally, a key that must not exist
 -- ARGV   the value that it must have, '' for none; in how many µs the node begins to grant; the new
 --        value, whose first word is replaced by that time
 --
@@ -12,6 +12,8 @@ local key = KEYS[1]
 local expected, wait_us, value = ARGV[1], tonumber(ARGV[2]), ARGV[3]
 
 if (redis.call('GET', key) or '') ~= expected then
+  return 0
+elseif KEYS[2] and redis.call('EXISTS', KEYS[2]) == 1 then
   return 0
 end
 local time = redis.call('TIME')

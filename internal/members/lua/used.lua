@@ -8,13 +8,20 @@
 -- or '' if it has found nothing.
 --
 -- Rule: any string that expires within the restart wait may be a lock, because other libraries
--- choose other owner ids. A restart wait is ended only if no such key exists (R6).
+-- choose other owner ids. So is a key with one of our owners and a longer expiry, which Plain mode
+-- stores without a fence counter. A restart wait is ended only if no such key exists (R6).
 local cursor, restart_wait = ARGV[1], tonumber(ARGV[2])
 
 if redis.call('EXISTS', fences_key) == 1 then
   return {'0', 'fences', '', '0'}
 end
 local function begins(text, with) return string.sub(text, 1, #with) == with end
+
+-- has_our_owner reports whether a key contains a UUID of version 8.
+local function has_our_owner(key)
+  local value = redis.pcall('GETRANGE', key, 0, 36)
+  return type(value) == 'string' and #value == 36 and string.find(value, '^%x+%-%x+%-8%x+%-%x+%-%x+$') ~= nil
+end
 
 local page = redis.call('SCAN', cursor, 'COUNT', 1000, 'TYPE', 'string')
 for _, key in ipairs(page[2]) do
@@ -23,7 +30,7 @@ for _, key in ipairs(page[2]) do
     local left = redis.pcall('PTTL', key)
     if type(left) ~= 'number' then
       return {'0', 'unreadable', key, '0'}
-    elseif left > 0 and left <= restart_wait then
+    elseif left > 0 and (left <= restart_wait or has_our_owner(key)) then
       return {'0', 'lock', key, string.format('%.0f', left)}
     end
   end

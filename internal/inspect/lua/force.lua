@@ -20,7 +20,8 @@ if type(holder) ~= 'string' or not is_lock(holder, left, restart_wait) then
 elseif holder ~= expected or node_clock() > deadline then
   return {holder, string.format('%.0f', node_clock() + 1000 * restart_wait)}
 end
-local longest = string.match(redis.call('GET', meta_key) or '', '^%d+ (%d+)') or left
+-- A server that only Plain clients use stores no settings, so the operator's apply.
+local longest = string.match(redis.call('GET', meta_key) or '', '^%d+ (%d+)') or 1000 * restart_wait / wait_per_ms
 -- The DEL comes first: Redis lets a script write above maxmemory once it has deleted something.
 redis.call('DEL', readers_prefix .. key)
 -- One more millisecond, because Redis cuts the time that is left to whole milliseconds.

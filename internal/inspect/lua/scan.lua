@@ -26,12 +26,15 @@ end
 local page = redis.call('SCAN', cursor, 'COUNT', page_size, 'TYPE', 'string')
 local reply = {page[1], #page[2], ''}
 
+-- add_if_lock returns an error if the scan cannot continue.
 local function add_if_lock(key)
   -- PTTL comes first: it does not count as a use of the key, by which a cache decides what to
   -- evict.
   local left = redis.pcall('PTTL', key)
   if type(left) == 'number' and left < 0 then
     return
+  elseif type(left) == 'table' and string.find(left.err, 'undeclared') then
+    return left -- This server lets a script read none of the keys that it finds.
   end
   local value = type(left) == 'number' and beginning(key)
   if type(value) ~= 'string' then
@@ -45,8 +48,9 @@ local function add_if_lock(key)
 end
 
 for _, key in ipairs(page[2]) do
-  if wanted(key) then
-    add_if_lock(key)
+  local failure = wanted(key) and add_if_lock(key)
+  if failure then
+    return failure
   end
 end
 return reply

@@ -114,7 +114,8 @@ func (s *site) setUp(count int) {
 	s.nodes = s.machines[:count]
 	startEmpty(s.nodes...)
 	commands := blocks(read(s.t, mastersPage), "sh")
-	s.exits(0, strings.Join(commands, ""), fiveNodes, addresses(s.nodes))
+	s.exits(0, strings.Join(commands, ""), fiveNodes, addresses(s.nodes),
+		"redlock init", "redlock init --max-ttl "+s.maxTTL.String()) // Short restart waits keep the tests quick.
 }
 
 // open sets up nodes, leaves a ticket and a finished job there, and starts the clients.

@@ -2,6 +2,7 @@ package redlock
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
@@ -11,18 +12,54 @@ import (
 
 // This file connects the calls of Plain mode to [protocol.Turns].
 
-// inquireLocked decides what owner's grant asks besides the key itself. The first round of a waiting call
-// is a bare SET, because the key is usually free, and its retry finds out who holds it. A call that may have
-// no time for a retry reads the holder in the same round trip.
+// inquireLocked decides what owner's grant asks besides the key itself. Most rounds of a waiting call are a
+// bare SET. The holder is read along with each claim, and if the call is about to report it.
 func (c *call) inquireLocked(owner *node.Owner) {
 	if !c.queues() {
 		owner.Inquire(nil)
 		return
 	}
+
 	q := c.waiter.queue
-	if claim := q.turns.Claim(clock.Now(), q.leastPatience()); claim != nil || c.waiter.patience < c.locker.cfg.NodeTimeout {
+	now := clock.Now()
+	claim := q.turns.Claim(now, q.leastPatience())
+	if claim != nil || c.needsHolder(now) {
 		owner.Inquire(claim)
 	}
+}
+
+// needsHolder reports whether a round that begins now may be the call's last. The core's mu must be held.
+func (c *call) needsHolder(now clock.Instant) bool {
+	left := c.waiter.patience - now.Sub(c.began)
+	q := c.waiter.queue
+	if q.lastLost == nil {
+		return left < c.locker.cfg.NodeTimeout
+	}
+	sinceLastPoll := now.Sub(q.lastLost.at)
+	return left < min(2*sinceLastPoll, q.turns.LongestPoll())
+}
+
+// withHolderOf returns a copy of f in which each refusal of a bare SET names the holder that an earlier
+// round has read, unless that holder's key may have expired since. earlier may be nil.
+func (f *failure) withHolderOf(earlier *failure) *failure {
+	if earlier == nil || earlier.members == nil {
+		return f
+	}
+	known := protocol.WhoHolds(earlier.members.Present(), earlier.replies, earlier.answered()).Reply
+	known.Left -= f.at.Sub(earlier.at)
+	if known.Left <= 0 {
+		return f
+	}
+
+	named := *f
+	named.replies = slices.Clone(f.replies)
+	for i, reply := range f.replies {
+		isBare := reply == protocol.Reply{Vote: protocol.Refused, Key: known.Key}
+		if isBare {
+			named.replies[i] = known
+		}
+	}
+	return &named
 }
 
 // patienceOf returns how long a call with ctx is willing to wait.
@@ -53,12 +90,17 @@ func (q *localQueue) hurryLocked(w *waiter) {
 // pauseTurnLocked is called when q is deleted. It withdraws a claim that nobody is waiting for any more.
 func (q *localQueue) pauseTurnLocked() {
 	if q.turns.Stop() {
-		withdraw := node.Withdraw(q.name)
-		for _, n := range q.core.group.Members.Load().Voters {
-			n.Send(withdraw)
-		}
+		q.withdrawClaim()
 	}
 	q.core.recentTurns.pause(q.name, *q.turns, q.lastHeld)
+}
+
+// withdrawClaim asks the nodes to drop this process's claim on the key. It does not block.
+func (q *localQueue) withdrawClaim() {
+	withdraw := node.Withdraw(q.name)
+	for _, n := range q.core.group.Members.Load().Voters {
+		n.Send(withdraw)
+	}
 }
 
 // recentTurns remembers this process's turn on a key in Plain mode while the key has no [localQueue]. A

@@ -23,6 +23,7 @@ var children = struct {
 func startChild(cmd *exec.Cmd, inherited ...*os.File) error {
 	children.mu.Lock()
 	defer children.mu.Unlock()
+
 	for _, file := range inherited {
 		// ExtraFiles is not an option, because it starts at descriptor 3, which the user may want to pass
 		// to the command.
@@ -31,6 +32,7 @@ func startChild(cmd *exec.Cmd, inherited ...*os.File) error {
 		}
 		defer unix.CloseOnExec(int(file.Fd()))
 	}
+
 	if err := cmd.Start(); err != nil {
 		return err
 	}

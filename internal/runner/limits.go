@@ -62,7 +62,8 @@ func (s *spread) workerLimit(nodes int) (*workerLimit, error) {
 		case workers < 1:
 			return nil, fmt.Errorf("cannot start a worker within %s", resource.name)
 		case limit.workers == 0 || workers < limit.workers:
-			limit.workers, limit.cause = workers, resource.name
+			limit.workers = workers
+			limit.cause = resource.name
 		}
 	}
 	return limit, nil
@@ -71,7 +72,8 @@ func (s *spread) workerLimit(nodes int) (*workerLimit, error) {
 // warnIfBelow logs a warning, once, if a system limit would prevent this process from running a
 // worker for every line.
 func (l *workerLimit) warnIfBelow(lines int, log func(string)) {
-	if isBinding := l.cause != "" && lines > l.workers; isBinding && !l.warned {
+	isBinding := l.cause != "" && lines > l.workers
+	if isBinding && !l.warned {
 		l.warned = true
 		log(fmt.Sprintf("the number of workers on this host is capped at %d by %s", l.workers, l.cause))
 	}

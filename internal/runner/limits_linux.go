@@ -41,12 +41,16 @@ func freeTasksOfCgroup(mount, groups string) headroom {
 		if controllers != "" && !slices.Contains(strings.Split(controllers, ","), "pids") {
 			continue
 		}
-		for group, below := path.Clean("/"+fields[2]), ""; group != below; group, below = path.Dir(group), group {
+
+		for group := path.Clean("/" + fields[2]); ; group = path.Dir(group) {
 			dir := path.Join(mount, controllers, group)
 			limit, isLimited := readNumber(path.Join(dir, "pids.max"))
 			if used, known := readNumber(path.Join(dir, "pids.current")); isLimited && known {
 				name := fmt.Sprintf("the cgroup limit of %d threads: raise TasksMax or pids.max", limit)
 				lowest = lower(lowest, headroom{limit - used, name})
+			}
+			if group == "/" {
+				break
 			}
 		}
 	}

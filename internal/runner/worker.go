@@ -40,10 +40,13 @@ func (w *worker) pass(s os.Signal) {
 // exited. It returns an error if the worker fails.
 func (s *spread) work(ctx context.Context, line string) error {
 	r := s.newRun(redlock.FromContext(ctx), line)
-	defer s.register(r)()
+	unregister := s.register(r)
+	defer unregister()
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(s.hurry, cancel)()
+
 	if !s.awaitStart(ctx, r) {
 		return nil
 	}
@@ -51,12 +54,14 @@ func (s *spread) work(ctx context.Context, line string) error {
 		r.log("not started: " + err.Error())
 		return err
 	}
+
 	for len(r.worker.signals) > 0 { // discard signals that were meant for earlier workers
 		<-r.worker.signals
 	}
 	if !s.Quiet {
 		r.log("starting")
 	}
+
 	held, ended := context.WithCancel(context.Background())
 	var terminator sync.WaitGroup
 	terminator.Go(func() { s.terminateWorker(ctx, held, r) })
@@ -112,9 +117,7 @@ func (s *spread) awaitStart(ctx context.Context, r *run) bool {
 // with SIGKILL after the grace period. It returns when held is canceled, which happens once all of
 // the worker's processes have exited.
 func (s *spread) terminateWorker(ctx, held context.Context, r *run) {
-	select {
-	case <-ctx.Done():
-	case <-held.Done():
+	if !arrivesBefore(ctx.Done(), held.Done()) {
 		return
 	}
 	if r.lease.Err() != nil { // hold handles termination after a lost lease
@@ -122,36 +125,54 @@ func (s *spread) terminateWorker(ctx, held context.Context, r *run) {
 	}
 	close(r.worker.handOff)
 
-	// After a second signal, a worker gets only as much time as it would if its lease were expiring.
-	// The --stop command then gets the same amount of time.
-	killAfter := s.steps[0].left - s.steps[1].left
-	graceOver := time.After(s.Grace)
-	why := fmt.Sprintf("--grace %v has elapsed", s.Grace)
-	select {
-	case <-graceOver:
-	case <-held.Done():
+	why, elapsed := s.awaitGrace(held)
+	if !elapsed {
 		return
-	case <-s.hurry.Done():
-		select {
-		case <-graceOver:
-		case <-time.After(killAfter):
-			why = fmt.Sprintf("it did not exit within %v", killAfter)
-		case <-held.Done():
-			return
-		}
 	}
 	r.log("sending SIGKILL to the command: " + why)
 	close(r.worker.graceOver)
 
-	select {
-	case <-s.hurry.Done():
-	case <-held.Done():
+	if !arrivesBefore(s.hurry.Done(), held.Done()) {
 		return
 	}
-	select {
-	case <-time.After(killAfter):
+	if arrivesBefore(time.After(s.hurriedGrace()), held.Done()) {
 		r.worker.pass(unix.SIGTERM) // see stopElsewhere
-	case <-held.Done():
+	}
+}
+
+// awaitGrace waits until a worker's grace period has elapsed, and describes it. It returns false if held
+// is canceled first.
+func (s *spread) awaitGrace(held context.Context) (why string, elapsed bool) {
+	graceOver := time.After(s.Grace)
+	hurry := s.hurry.Done()
+	var hurriedGraceOver <-chan time.Time
+
+	for {
+		select {
+		case <-graceOver:
+			return fmt.Sprintf("--grace %v has elapsed", s.Grace), true
+		case <-hurry:
+			hurry = nil
+			hurriedGraceOver = time.After(s.hurriedGrace())
+		case <-hurriedGraceOver:
+			return fmt.Sprintf("it did not exit within %v", s.hurriedGrace()), true
+		case <-held.Done():
+			return "", false
+		}
+	}
+}
+
+// hurriedGrace returns the grace period after a second signal. A worker then gets only as much time as it
+// would if its lease were expiring, and the --stop command gets the same again.
+func (s *spread) hurriedGrace() time.Duration { return s.steps[0].left - s.steps[1].left }
+
+// arrivesBefore waits for either channel, and reports whether event was first.
+func arrivesBefore[T any](event <-chan T, done <-chan struct{}) bool {
+	select {
+	case <-event:
+		return true
+	case <-done:
+		return false
 	}
 }
 
@@ -161,6 +182,7 @@ func (s *spread) logExit(r *run, code int, err error) error {
 	asked := isClosed(r.worker.handOff)
 	exit := fmt.Errorf("exited with code %d", shellCode(code))
 	clean := code == 0 || shellCode(code) == codeSignal+int(s.Signal)
+
 	switch {
 	case err != nil:
 		r.log(err.Error())

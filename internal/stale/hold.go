@@ -88,6 +88,7 @@ func (in *Injector) requested(now time.Time, conn Conn, s step) (before [][]stri
 		in.key(conn, s.keys[0]).leave(process)
 		return nil
 	}
+
 	h := in.holds[s.owner]
 	if h == nil && s.op == protocol.Grant {
 		h = in.attempt(now, conn, s)
@@ -96,6 +97,7 @@ func (in *Injector) requested(now time.Time, conn Conn, s step) (before [][]stri
 	if h == nil || h.ended {
 		return nil
 	}
+
 	h.conns[conn.Node] = conn
 	switch s.op {
 	case protocol.Grant:
@@ -139,6 +141,7 @@ func (in *Injector) attempt(now time.Time, conn Conn, s step) *hold {
 		}
 		h.keys = append(h.keys, k)
 	}
+
 	h.partial = len(h.keys) == 1 && slices.Contains(h.keys[0].assembling, h.process)
 	h.keepUntil(now.Add(s.ttl))
 	in.holds[h.owner] = h
@@ -174,13 +177,16 @@ func (in *Injector) detach(h *hold) {
 // release ends a hold whose work finished at end. It learns how long the work takes, unless a rival may
 // have cut it short.
 func (in *Injector) release(end time.Time, h *hold) {
-	h.ended, h.conns = true, nil
+	h.ended = true
+	h.conns = nil
 	if k := h.keys[0]; h.partial && h.won() { // If the process still wants a set, it asks for all keys again.
 		k.assembling = without(k.assembling, h.process)
 	}
+
 	if h.overlapped != nil && end.Before(h.rivalBegun) {
 		in.cfg.Count(h.overlapped.name, -1)
 	}
+
 	if h.begun.IsZero() || h.overlapped != nil {
 		return
 	}
@@ -203,6 +209,7 @@ func (in *Injector) replied(now time.Time, conn Conn, h *hold, s step, result in
 		h.lag = conn.Delay
 		in.win(now, h, after)
 	}
+
 	if h.won() && h.begun.IsZero() && !h.partial {
 		after.starting = append(after.starting, h)
 	}
@@ -215,8 +222,11 @@ func (in *Injector) conceal(now time.Time, h *hold, s step, result int64) int64 
 		// The client would write back a larger token, which a rival may get too. The smaller one is valid.
 		return min(result, h.token)
 	}
-	deceived := h.isStale() && (in.cfg.Limit == 0 || now.Sub(h.displaced) < in.cfg.Limit)
-	if deceived && (s.op == protocol.Extend || s.op == protocol.Release || s.op == protocol.WriteBack && s.token <= h.token) {
+
+	isDeceived := h.isStale() && (in.cfg.Limit == 0 || now.Sub(h.displaced) < in.cfg.Limit)
+	writesBackOwnToken := s.op == protocol.WriteBack && s.token <= h.token
+	couldRevealLoss := s.op == protocol.Extend || s.op == protocol.Release || writesBackOwnToken
+	if isDeceived && couldRevealLoss {
 		return succeeded
 	}
 	return result
@@ -230,8 +240,10 @@ func (h *hold) count(node int, s step, result int64) int {
 	} else if s.op == protocol.WriteBack && result == succeeded {
 		token = s.token
 	}
+
 	if token > h.token {
-		h.token, h.stored = token, 0
+		h.token = token
+		h.stored = 0
 	}
 	if token == h.token && token > 0 {
 		h.stored = h.stored.With(node)
@@ -248,16 +260,21 @@ func (in *Injector) win(now time.Time, h *hold, after *effects) {
 	if h.partial {
 		return
 	}
+
 	h.exposed = true
 	for _, k := range h.keys {
-		h.exposed = k.admit(now, h) && h.exposed
+		if !k.admit(now, h) {
+			h.exposed = false
+		}
 	}
+
 	var delay time.Duration
 	if h.exposed {
 		delay = in.summonRival(now, h, after)
 	} else {
 		delay = in.stagger(now, h)
 	}
+
 	if delay > 0 {
 		h.timer = time.AfterFunc(delay, func() { close(h.gate) })
 	} else {
@@ -272,11 +289,13 @@ func (in *Injector) summonRival(now time.Time, h *hold, after *effects) time.Dur
 		if rival == nil {
 			continue
 		}
+
 		for _, conn := range h.conns {
 			if rival.queues {
 				after.wakes = append(after.wakes, func() { conn.Send(wakeCommand(conn, k.name, rival.process)) })
 			}
 		}
+
 		// A withheld reply blocks its connection, so two such holds could wait for each other's processes.
 		if in.withheld != nil && in.withheld.begun.IsZero() {
 			return 0
@@ -301,6 +320,7 @@ func (in *Injector) stagger(now time.Time, h *hold) (delay time.Duration) {
 		if !c.isStale() {
 			continue
 		}
+
 		lead := in.headStart(c.key) - h.lag
 		if c.begun.IsZero() {
 			lead += c.lag
@@ -339,10 +359,12 @@ func (in *Injector) begin(now time.Time, h *hold) {
 	if !h.begun.IsZero() {
 		return
 	}
+
 	h.begun = now.Add(h.lag)
 	for _, c := range h.conflicts(now) {
 		if c.isStale() && c.overlapped == nil && !h.ended {
-			c.overlapped, c.rivalBegun = c.key, h.begun
+			c.overlapped = c.key
+			c.rivalBegun = h.begun
 			for _, k := range c.keys {
 				k.overlapped()
 			}

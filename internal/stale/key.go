@@ -42,11 +42,14 @@ func (k *key) active(now time.Time) []*hold {
 // process that was stale, so that its retry succeeds. A few more holds are spared after each overlap.
 func (k *key) admit(now time.Time, h *hold) (exposed bool) {
 	isRival := slices.ContainsFunc(k.active(now), (*hold).isStale)
-	exposed = !k.exempt && !isRival && k.calm == 0 && !slices.Contains(k.owed, h.process)
+	isSpared := k.calm > 0 || slices.Contains(k.owed, h.process)
+	exposed = !k.exempt && !isRival && !isSpared
+
 	if !isRival {
 		k.calm = max(0, k.calm-1)
 	}
-	k.owed, k.assembling = without(k.owed, h.process), without(k.assembling, h.process)
+	k.owed = without(k.owed, h.process)
+	k.assembling = without(k.assembling, h.process)
 	k.holders = append(k.holders, h)
 	return exposed
 }

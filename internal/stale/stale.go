@@ -58,17 +58,22 @@ func New(cfg Config) *Injector {
 // Adopt records a lease that was acquired before the Injector saw any traffic, and that expires in ttl.
 func (in *Injector) Adopt(owner string, keys []string, ttl time.Duration) {
 	s := step{owner: owner, process: protocol.Value(owner).Process(), ttl: ttl}.asGrant(keys, "")
-	if s.keys = keys; s.op != protocol.Grant || s.process == "" {
+	s.keys = keys
+	if s.op != protocol.Grant || s.process == "" {
 		return
 	}
+
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	now, h := time.Now(), in.holds[owner] // It may have seen the grant to a slow node.
+
+	now := time.Now()
+	h := in.holds[owner] // It may have seen the grant to a slow node.
 	if h == nil {
 		h = in.attempt(now, Conn{}, s)
 	}
 	if !h.won() {
-		h.begun, h.token = now, 0 // unknown
+		h.begun = now
+		h.token = 0 // unknown
 		in.win(now, h, new(effects))
 	}
 }
@@ -102,6 +107,7 @@ func (in *Injector) Request(conn Conn, keys, args []string) *Exchange {
 		return nil
 	}
 	e := &Exchange{injector: in, conn: conn, steps: steps}
+
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	now := time.Now()
@@ -118,6 +124,7 @@ func (e *Exchange) Reply(reply []int64) (replace map[int]int64) {
 	in := e.injector
 	var after effects
 	replace = map[int]int64{}
+
 	in.mu.Lock()
 	for i, s := range e.steps {
 		h := in.holds[s.owner]
@@ -125,7 +132,8 @@ func (e *Exchange) Reply(reply []int64) (replace map[int]int64) {
 		if h == nil || !found {
 			continue
 		}
-		if shown := in.replied(time.Now(), e.conn, h, s, result, &after); shown != result && at < len(reply) {
+		shown := in.replied(time.Now(), e.conn, h, s, result, &after)
+		if shown != result && at < len(reply) {
 			replace[at] = shown
 		}
 	}
@@ -137,6 +145,7 @@ func (e *Exchange) Reply(reply []int64) (replace map[int]int64) {
 	for _, h := range after.starting {
 		<-h.gate
 	}
+
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	for _, h := range after.starting {

@@ -31,18 +31,8 @@ func (n *Nodes) AllowStaleHolders() {
 			FirstLead: 500 * time.Microsecond,
 			Count:     func(_ string, delta int) { n.staleHolders.Add(int64(delta)) },
 		})
-		for i, server := range n.nodes {
-			server.Intercept(func(keys, args []string) memory.ReplyEditor {
-				conn := stale.Conn{Node: i, Majority: n.majority(), Delay: server.Delay(), Send: server.Execute}
-				exchange := injector.Request(conn, keys, args)
-				if exchange == nil {
-					return nil
-				}
-				for _, command := range exchange.Before {
-					server.Execute(command)
-				}
-				return exchange.Reply
-			})
+		for i := range n.nodes {
+			n.intercept(i, injector)
 		}
 		n.adoptLeases(injector)
 	})
@@ -55,6 +45,23 @@ func (n *Nodes) StaleHolders() int { return int(n.staleHolders.Load()) }
 
 func (n *Nodes) majority() int { return len(n.nodes)/2 + 1 }
 
+// intercept passes a node's scripts and their replies through the injector.
+func (n *Nodes) intercept(node int, injector *stale.Injector) {
+	server := n.nodes[node]
+	server.Intercept(func(keys, args []string) memory.ReplyEditor {
+		conn := stale.Conn{Node: node, Majority: n.majority(), Delay: server.Delay(), Send: server.Execute}
+		exchange := injector.Request(conn, keys, args)
+		if exchange == nil {
+			return nil
+		}
+
+		for _, command := range exchange.Before {
+			server.Execute(command)
+		}
+		return exchange.Reply
+	})
+}
+
 // adoptLeases tells the injector about the leases that are already held.
 func (n *Nodes) adoptLeases(injector *stale.Injector) {
 	ttls := map[string]time.Duration{}
@@ -63,6 +70,7 @@ func (n *Nodes) adoptLeases(injector *stale.Injector) {
 			ttls[key] = max(ttls[key], server.TTL(key))
 		}
 	}
+
 	leases := map[string][]string{} // keys, by owner
 	for key := range ttls {
 		for owner, nodes := range n.Owners(key) {
@@ -71,6 +79,7 @@ func (n *Nodes) adoptLeases(injector *stale.Injector) {
 			}
 		}
 	}
+
 	for owner, keys := range leases {
 		slices.Sort(keys)
 		injector.Adopt(owner, keys, ttls[keys[0]])

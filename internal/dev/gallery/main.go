@@ -37,6 +37,7 @@ func main() {
 	flag.StringVar(&s.storage.path, "storage", "", "run only one instance, on this existing file")
 	oneProcess := flag.Bool("one-process", false, "run all instances in this process, as a Go test would")
 	flag.Parse()
+
 	var err error
 	switch {
 	case !slices.Contains(bugs, s.bug):
@@ -60,6 +61,7 @@ func runAll(s service, oneProcess bool) error {
 	defer os.Remove(f.Name())
 	defer f.Close()
 	s.storage.path = f.Name()
+
 	errs := make([]error, instances)
 	var all sync.WaitGroup
 	for i := range errs {
@@ -72,5 +74,6 @@ func runAll(s service, oneProcess bool) error {
 		all.Go(func() { errs[i] = run() })
 	}
 	all.Wait()
+
 	return errors.Join(append(errs, s.storage.check(s.totalOnly))...)
 }

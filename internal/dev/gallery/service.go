@@ -64,13 +64,21 @@ func (s service) run() error {
 		return err
 	}
 	defer locker.Close()
+
 	running, stop := context.WithTimeout(context.Background(), s.length)
 	defer stop()
+
 	var election sync.WaitGroup
 	defer election.Wait()
 	if s.elects {
 		election.Go(func() { s.campaign(running, locker) })
 	}
+
+	return s.serve(running, stop, locker)
+}
+
+// serve handles requests until running is done. It calls stop once it has confirmed enough increments.
+func (s service) serve(running context.Context, stop func(), locker *redlock.Locker) error {
 	confirmed := 0
 	for request := 1; s.hold > 0 && running.Err() == nil; request++ {
 		err := s.handle(running, locker, request)
@@ -80,12 +88,14 @@ func (s service) run() error {
 		} else if errors.Is(err, errStale) || errors.Is(err, redlock.ErrLost) {
 			log.Print(err)
 		}
+
 		if s.count == 0 {
 			time.Sleep(rest)
 		} else if confirmed == s.count {
 			stop()
 		}
 	}
+
 	if confirmed < s.count {
 		return fmt.Errorf("confirmed only %d of %d increments in %v", confirmed, s.count, s.length)
 	}
@@ -99,55 +109,73 @@ func (s service) handle(running context.Context, locker *redlock.Locker, request
 			return errors.New("not ready")
 		}
 	}
+
+	isInvalid := request%5 == 0
+	switch {
+	case s.has(readsEarly), s.has(commitsLate), s.has(outlivesDo):
+		return s.straddleLock(running, locker)
+	case s.bug == forgetsUnlock && isInvalid:
+		return s.reject(running, locker)
+	case s.bug == skipsLock:
+		return s.lockOrSkip(running, locker)
+	}
+
 	key := counterKey
 	if s.has(keyPerProcess) {
 		key += fmt.Sprint("/", os.Getpid())
 	}
-	if s.has(readsEarly) || s.has(commitsLate) || s.has(outlivesDo) {
-		return s.straddleLock(running, locker)
-	}
-	work := func(_ context.Context, lease *redlock.Lease) error {
-		if s.has(requestContext) {
-			return s.increment(running, lease.Fence())
-		}
-		return s.increment(lease.Context(context.Background()), lease.Fence()) // finishes during a shutdown
-	}
-	if isInvalid := request%5 == 0; isInvalid && s.bug == forgetsUnlock {
-		lease, err := locker.Lock(running, key)
-		if err == nil && s.fixed {
-			err = lease.Unlock(context.Background())
-		}
-		return errors.Join(errors.New("invalid request"), err)
-	}
-	if s.bug == skipsLock {
-		lock := locker.TryLock
-		if s.wait > 0 {
-			lock = locker.WithMaxWait(s.wait).Lock
-		}
-		lease, err := lock(running, key)
-		if s.has(skipsLock) && errors.Is(err, redlock.ErrNoQuorum) && running.Err() == nil {
-			return s.increment(context.Background(), 0)
-		}
-		if err != nil {
-			return err
-		}
-		return errors.Join(work(running, lease), lease.Unlock(context.Background()))
-	}
-	err := locker.Do(running, key, work)
+	err := locker.Do(running, key, func(_ context.Context, lease *redlock.Lease) error {
+		return s.work(running, lease)
+	})
 	if s.has(ignoresError) && !errors.Is(err, context.DeadlineExceeded) {
 		return nil
 	}
 	return err
 }
 
+// work increments the counter under a lease.
+func (s service) work(running context.Context, lease *redlock.Lease) error {
+	if s.has(requestContext) {
+		return s.increment(running, lease.Fence())
+	}
+	return s.increment(lease.Context(context.Background()), lease.Fence()) // finishes during a shutdown
+}
+
+// reject returns early from an invalid request. Only the twin unlocks first.
+func (s service) reject(running context.Context, locker *redlock.Locker) error {
+	lease, err := locker.Lock(running, counterKey)
+	if err == nil && s.fixed {
+		err = lease.Unlock(context.Background())
+	}
+	return errors.Join(errors.New("invalid request"), err)
+}
+
+// lockOrSkip works without the lock during an outage. The twin returns the error instead.
+func (s service) lockOrSkip(running context.Context, locker *redlock.Locker) error {
+	lock := locker.TryLock
+	if s.wait > 0 {
+		lock = locker.WithMaxWait(s.wait).Lock
+	}
+
+	lease, err := lock(running, counterKey)
+	if s.has(skipsLock) && errors.Is(err, redlock.ErrNoQuorum) && running.Err() == nil {
+		return s.increment(context.Background(), 0)
+	}
+	if err != nil {
+		return err
+	}
+	return errors.Join(s.work(running, lease), lease.Unlock(context.Background()))
+}
+
 // straddleLock increments the counter, but does only part of that while it holds the lock.
 func (s service) straddleLock(running context.Context, locker *redlock.Locker) (err error) {
 	var read uint64
 	load := func(r *record) { read = r.counter }
-	store := func(r *record) { r.counter, r.writes = read+1, r.writes+1 }
+	store := func(r *record) { r.write(read + 1) }
 	if s.bug == readsEarly {
 		err = s.storage.access(running, 0, load)
 	}
+
 	later := func() error { return nil }
 	err = errors.Join(err, locker.Do(running, counterKey, func(ctx context.Context, lease *redlock.Lease) error {
 		switch s.bug {
@@ -178,6 +206,7 @@ func (s service) increment(ctx context.Context, token uint64) error {
 	if s.has(fencesOnlyWrites) {
 		readToken = 0
 	}
+
 	var read uint64
 	if err := s.storage.access(ctx, readToken, func(r *record) { read = r.counter }); err != nil {
 		return err
@@ -188,7 +217,7 @@ func (s service) increment(ctx context.Context, token uint64) error {
 	if s.bug == trustsContext && redlock.FromContext(ctx).Left() <= 0 {
 		return redlock.ErrLost
 	}
-	return s.storage.access(ctx, token, func(r *record) { r.counter, r.writes = read+1, r.writes+1 })
+	return s.storage.access(ctx, token, func(r *record) { r.write(read + 1) })
 }
 
 // campaign takes part in the election until running is done.

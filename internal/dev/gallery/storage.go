@@ -29,6 +29,11 @@ type record struct {
 	deposed   uint64 // how many times a leader acted after its successor
 }
 
+func (r *record) write(counter uint64) {
+	r.counter = counter
+	r.writes++
+}
+
 // update changes the record atomically, like one SQL statement.
 func (s storage) update(change func(*record)) {
 	f, err := os.OpenFile(s.path, os.O_RDWR, 0)
@@ -39,6 +44,7 @@ func (s storage) update(change func(*record)) {
 		log.Fatal(err)
 	}
 	defer f.Close()
+
 	var r record
 	_, _ = fmt.Fscan(f, &r.counter, &r.token, &r.writes, &r.confirmed, &r.term, &r.deposed) // a new file is empty
 	change(&r)
@@ -56,6 +62,7 @@ func (s storage) access(ctx context.Context, token uint64, use func(*record)) (e
 	} else if s.checksHeld && err != nil {
 		return err
 	}
+
 	s.update(func(r *record) {
 		if token != 0 && token < r.token {
 			err = errStale

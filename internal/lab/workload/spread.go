@@ -50,17 +50,20 @@ func (c *Client) Spread(ctx context.Context, m Member) error {
 		mu.Lock()
 		owner := c.Fork()
 		mu.Unlock()
+
 		a := history.Attempt{Client: c.Number, Process: c.Process, Keys: []string{m.Prefix + key}, Spread: true}
 		a.Called = c.Now()
 		owner.use(ctx, a, redlock.FromContext(ctx), func(h *Holding) {
 			err = m.Serve(ctx, h)
 			h.linger(time.Duration(owner.Random.Int64N(int64(m.Linger))))
 		})
+
 		if m.AfterLoss != nil && errors.Is(redlock.FromContext(ctx).Err(), redlock.ErrLost) {
 			m.AfterLoss(owner.Random)
 		}
 		return err
 	}
+
 	spreader, err := c.Locker.NewSpreader(redlock.SpreadConfig{
 		Prefix: c.Prefix + m.Prefix, List: m.List, Serve: serve, MaxKeys: m.MaxKeys, WarmUp: m.WarmUp,
 	})

@@ -17,7 +17,8 @@ func ExampleNewUniversal() {
 	client := redis.NewUniversalClient(&redis.UniversalOptions{Addrs: []string{startServer()}})
 	defer client.Close()
 
-	locker, err := redlock.NewUniversal(client, redlock.Config{MaxWait: time.Minute}) // If the master has replicas, set Replicas.
+	// If the master has replicas, also set Replicas.
+	locker, err := redlock.NewUniversal(client, redlock.Config{MaxWait: time.Minute})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -41,6 +42,7 @@ func ExampleNew() {
 		defer client.Close()
 		clients = append(clients, client)
 	}
+
 	locker, err := redlock.New(clients, redlock.Config{MaxWait: time.Minute})
 	if err != nil {
 		log.Fatal(err)
@@ -78,7 +80,8 @@ func ExampleDial() {
 
 // Wait for a lock with a timeout, and release it when the work is done.
 func ExampleLocker_Lock() {
-	locker, ctx := dial(), context.Background()
+	ctx := context.Background()
+	locker := dial()
 	defer locker.Close()
 
 	lease, err := locker.WithMaxWait(time.Minute).Lock(ctx, "orders/42")
@@ -99,7 +102,9 @@ func ExampleLocker_Init() {
 		log.Fatal(err)
 	}
 	defer server.Close()
-	locker, err := redlock.Dial([]string{server.Addr()}, redlock.Config{NodeTimeout: time.Minute}) // tolerate slow test machines
+
+	cfg := redlock.Config{NodeTimeout: time.Minute} // tolerate slow test machines
+	locker, err := redlock.Dial([]string{server.Addr()}, cfg)
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -120,6 +125,7 @@ func startServer() string {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	locker := dialAs("", []string{server.Addr()})
 	defer locker.Close()
 	if err := locker.Init(context.Background()); err != nil {

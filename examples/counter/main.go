@@ -18,27 +18,37 @@ func main() {
 	fencing := flag.Bool("fencing", false, "make the storage reject stale fencing tokens")
 	length := flag.Duration("for", 10*time.Second, "how long to run")
 	flag.Parse()
+
 	locker, err := redlock.DialEnv(redlock.Config{MaxWait: 5 * time.Second})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer locker.Close()
+
 	counter := storage{path: *path, fencing: *fencing}
-	for end := time.Now().Add(*length); time.Now().Before(end); {
+	deadline := time.Now().Add(*length)
+	for time.Now().Before(deadline) {
 		err := locker.Do(context.Background(), "counter", func(_ context.Context, lease *redlock.Lease) error {
-			n, err := counter.read(lease.Fence())
-			if err != nil {
-				return err
-			}
-			time.Sleep(time.Second) // the work, during which the lease may expire
-			if err := counter.write(lease.Fence(), n+1); err != nil {
-				return err
-			}
-			fmt.Println("wrote", n+1)
-			return nil
+			return increment(counter, lease.Fence())
 		})
 		if err != nil {
 			log.Print(err)
 		}
 	}
+}
+
+// increment reads the counter and writes it back. Both accesses carry the lease's fencing token.
+func increment(counter storage, token uint64) error {
+	n, err := counter.read(token)
+	if err != nil {
+		return err
+	}
+
+	time.Sleep(time.Second) // the work, during which the lease may expire
+
+	if err := counter.write(token, n+1); err != nil {
+		return err
+	}
+	fmt.Println("wrote", n+1)
+	return nil
 }

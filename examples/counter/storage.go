@@ -35,12 +35,14 @@ func (s storage) access(token uint64, use func(value *int)) error {
 	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX); err != nil {
 		return err
 	}
+
 	var value int
 	var highest uint64
 	_, _ = fmt.Fscan(f, &value, &highest) // a new file is empty
 	if s.fencing && token < highest {
 		return errStale
 	}
+
 	use(&value)
 	_, err = f.WriteAt(fmt.Appendf(nil, "%-20d %-20d\n", value, max(token, highest)), 0)
 	return err

@@ -1,4 +1,4 @@
-"""Redlock with redis-py 4 or later. It excludes quorumlock, and has no fences.
+"""Redlock with redis-py 4 or later. Its locks exclude quorumlock's, but have no fencing tokens.
 
     with Lock([connect(address) for address in addresses], "orders/42") as lock:
         for step in steps:
@@ -29,19 +29,20 @@ RELEASE = IF_OWNER + "return redis.call('DEL', KEYS[1])"
 
 
 class Held(Exception):
-    """Another owner has the key. Try again later."""
+    """Another owner holds the key. Try again later."""
 
 
 class NoQuorum(Exception):
-    """Too few nodes have answered in time. The text has the reason of each."""
+    """Too few nodes answered in time. The message includes each node's error."""
 
 
 def connect(address):
-    """Returns a client for host:port or a URL. It logs in by the variables of the command."""
+    """Returns a client for host:port or a URL. It authenticates like the redlock command."""
     password = os.environ.get("REDLOCK_PASSWORD")
     if os.environ.get("REDLOCK_PASSWORD_FILE"):
         with open(os.environ["REDLOCK_PASSWORD_FILE"]) as file:
             password = file.read().rstrip("\r\n")
+
     return redis.Redis.from_url(
         address if "://" in address else "redis://" + address,
         username=os.environ.get("REDLOCK_USER"),
@@ -57,7 +58,7 @@ def connect(address):
 class Lock:
     """One attempt to lock key, for a with statement, which raises Held or NoQuorum.
 
-    A thread extends the lease until the statement ends. ttl is in seconds, and must not be longer
+    A thread renews the lease until the statement ends. ttl is in seconds, and must not be longer
     than the nodes' MaxTTL.
     """
 
@@ -68,13 +69,13 @@ class Lock:
         self._ttl = ttl
         self._ttl_ms = int(ttl * 1000)
         self._owner = uuid.uuid4().hex
-        self._until = 0.0  # the end of the lease, by time.monotonic
-        self._mutex = threading.Lock()  # guards _until, so that a lease that is over stays so
+        self._until = 0.0  # the end of the lease, on the time.monotonic clock
+        self._mutex = threading.Lock()  # guards _until, so that an expired lease stays expired
         self._ended = threading.Event()
         self._extender = threading.Thread(target=self._keep_extending, daemon=True)
 
     def left(self):
-        """Returns for how many seconds the lease may still be used; 0 once it is over."""
+        """Returns how many seconds the lease is still valid, or 0 if it has expired."""
         with self._mutex:
             return max(0.0, self._until - time.monotonic())
 
@@ -85,6 +86,7 @@ class Lock:
             self._until = until
             self._extender.start()
             return self
+
         self._release()
         if granted >= self._need:
             raise NoQuorum("no majority before the lease expired")
@@ -99,7 +101,7 @@ class Lock:
         self._release()
 
     def _window(self):
-        """Returns the end of a lease whose round begins now. A fifth of the TTL is for drift."""
+        """Returns the end of a lease requested now. A fifth of the TTL allows for clock drift."""
         return time.monotonic() + self._ttl * 0.8
 
     def _keep_extending(self):
@@ -117,10 +119,12 @@ class Lock:
         self._ask("EVAL", RELEASE, 1, self._key, self._owner)
 
     def _ask(self, *command):
-        """Sends a command to all nodes at once. Returns how many did it, and the errors."""
+        """Sends a command to all nodes at once. Returns how many succeeded, and the errors."""
         with ThreadPoolExecutor(len(self._nodes)) as threads:
             replies = [threads.submit(node.execute_command, *command) for node in self._nodes]
-        done, errors = 0, []
+
+        done = 0
+        errors = []
         for number, reply in enumerate(replies, 1):
             try:
                 done += bool(reply.result())
@@ -135,8 +139,10 @@ def main():
     parser.add_argument("key")
     parser.add_argument("address", nargs="+", help="host:port, or a URL")
     args = parser.parse_args()
+
+    nodes = [connect(address) for address in args.address]
     try:
-        with Lock([connect(address) for address in args.address], args.key, args.ttl) as lock:
+        with Lock(nodes, args.key, args.ttl) as lock:
             print("locked", flush=True)
             while not select.select([sys.stdin], [], [], 0.1)[0]:
                 if not lock.left():

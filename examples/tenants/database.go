@@ -39,6 +39,7 @@ func (db database) open(tenant string) (*journal, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	text, err := io.ReadAll(file)
 	if err != nil {
 		return nil, errors.Join(err, file.Close())
@@ -51,6 +52,7 @@ func (db database) open(tenant string) (*journal, error) {
 func (j *journal) add(fence uint64) (number int, _ error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
+
 	if _, err := fmt.Fprintln(j.file, j.orders+1, fence); err != nil {
 		return 0, err
 	}

@@ -55,6 +55,7 @@ func run(args []string) error {
 	if err != nil {
 		return err
 	}
+
 	observer, metrics, err := newMetrics()
 	if err != nil {
 		return err
@@ -65,17 +66,23 @@ func run(args []string) error {
 		return err
 	}
 	defer locker.Close()
+
 	s, err := newService(locker, db, *maxTenants)
 	if err != nil {
 		return err
 	}
 	mux := s.routes()
 	mux.Handle("GET /metrics", metrics)
-	server := &http.Server{Handler: mux, ReadHeaderTimeout: 10 * time.Second}
+	return serveUntilSignal(listener, mux, s.spreader)
+}
 
+// serveUntilSignal serves requests and tenants. On SIGINT or SIGTERM, it hands off the tenants and shuts down.
+func serveUntilSignal(listener net.Listener, handler http.Handler, spreader *redlock.Spreader) error {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	context.AfterFunc(ctx, stop) // a second signal terminates the process immediately
+
+	server := &http.Server{Handler: handler, ReadHeaderTimeout: 10 * time.Second}
 	served := make(chan error, 1)
 	go func() {
 		served <- server.Serve(listener)
@@ -83,8 +90,9 @@ func run(args []string) error {
 	}()
 
 	// Stop the HTTP server last, because each tenant is served here until another instance takes over.
-	err = s.spreader.Run(ctx)
+	err := spreader.Run(ctx)
 	time.Sleep(drainTime)
+
 	closing, cancel := context.WithTimeout(context.Background(), 2*requestTimeout)
 	defer cancel()
 	err = errors.Join(err, server.Shutdown(closing))
@@ -101,6 +109,8 @@ func newMetrics() (*redlock.Observer, http.Handler, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	observer := otelredlock.Observer(otelredlock.WithMeterProvider(metric.NewMeterProvider(metric.WithReader(reader))))
+
+	provider := metric.NewMeterProvider(metric.WithReader(reader))
+	observer := otelredlock.Observer(otelredlock.WithMeterProvider(provider))
 	return observer, promhttp.HandlerFor(registry, promhttp.HandlerOpts{}), nil
 }

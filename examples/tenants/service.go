@@ -72,29 +72,46 @@ func (s *service) routes() *http.ServeMux {
 func (s *service) handleOrder(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), requestTimeout)
 	defer cancel()
+
 	forwarded := r.Header.Get(forwardedHeader) != ""
-	for {
-		answer, err := s.order(ctx, r.PathValue("tenant"))
-		held, isElsewhere := errors.AsType[*redlock.HeldError](err)
-		if isElsewhere && held.Name != "" && !forwarded {
-			answer, err = s.forward(ctx, held.Name, r)
+	answer, err := s.orderOrForward(ctx, r, forwarded)
+	for isSafeToRetry(err) && !forwarded {
+		if !sleep(ctx, retryInterval) {
+			break
 		}
-		notTaken := errors.Is(err, errNoOwner) || errors.Is(err, redlock.ErrHeld) || errors.Is(err, redlock.ErrNoQuorum) || errors.Is(err, redlock.ErrExpired)
-		switch {
-		case err == nil:
-			_, _ = io.WriteString(w, answer)
-		case !notTaken:
-			http.Error(w, err.Error(), http.StatusInternalServerError)
-		case forwarded:
-			http.Error(w, err.Error(), http.StatusMisdirectedRequest)
-		case sleep(ctx, retryInterval):
-			continue
-		default:
-			w.Header().Set("Retry-After", "1")
-			http.Error(w, err.Error(), http.StatusServiceUnavailable)
-		}
-		return
+		answer, err = s.orderOrForward(ctx, r, forwarded)
 	}
+
+	switch {
+	case err == nil:
+		_, _ = io.WriteString(w, answer)
+	case !isSafeToRetry(err):
+		http.Error(w, err.Error(), http.StatusInternalServerError)
+	case forwarded:
+		http.Error(w, err.Error(), http.StatusMisdirectedRequest)
+	default:
+		w.Header().Set("Retry-After", "1")
+		http.Error(w, err.Error(), http.StatusServiceUnavailable)
+	}
+}
+
+// isSafeToRetry reports whether err means that the order was definitely not recorded.
+func isSafeToRetry(err error) bool {
+	return errors.Is(err, errNoOwner) ||
+		errors.Is(err, redlock.ErrHeld) ||
+		errors.Is(err, redlock.ErrNoQuorum) ||
+		errors.Is(err, redlock.ErrExpired)
+}
+
+// orderOrForward makes one attempt to record an order, here or on the instance that owns the tenant.
+func (s *service) orderOrForward(ctx context.Context, r *http.Request, forwarded bool) (string, error) {
+	answer, err := s.order(ctx, r.PathValue("tenant"))
+
+	held, isElsewhere := errors.AsType[*redlock.HeldError](err)
+	if isElsewhere && held.Name != "" && !forwarded {
+		answer, err = s.forward(ctx, held.Name, r)
+	}
+	return answer, err
 }
 
 // order records an order if this instance owns the tenant.
@@ -124,6 +141,7 @@ func (s *service) forward(ctx context.Context, addr string, r *http.Request) (an
 		return "", err
 	}
 	request.Header.Set(forwardedHeader, "1")
+
 	response, err := s.client.Do(request)
 	if failed, ok := errors.AsType[*net.OpError](err); ok && failed.Op == "dial" {
 		return "", fmt.Errorf("%w: %v", errNoOwner, err)
@@ -132,6 +150,7 @@ func (s *service) forward(ctx context.Context, addr string, r *http.Request) (an
 		return "", err
 	}
 	defer response.Body.Close()
+
 	body, err := io.ReadAll(response.Body)
 	switch response.StatusCode {
 	case http.StatusOK:

@@ -29,22 +29,30 @@ func (n network) RoundTrip(r *http.Request) (*http.Response, error) {
 // uses in-memory nodes and a fake clock, so it runs in milliseconds.
 func TestOrdersFollowTheOwner(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		nodes, replicas := redlocktest.Start(t, 3), network{}
+		nodes := redlocktest.Start(t, 3)
+		replicas := network{}
 		db := database{list: filepath.Join(t.TempDir(), "tenants"), dir: t.TempDir()}
+
 		start := func(name string) (leave func()) {
 			s, err := newService(nodes.Locker(redlock.Config{Name: name}), db, 0)
 			must(t, err)
-			s.client.Transport, replicas[name] = replicas, s.routes()
+			s.client.Transport = replicas
+			replicas[name] = s.routes()
+
 			ctx, cancel := context.WithCancel(t.Context())
 			var running sync.WaitGroup
 			running.Go(func() { _ = s.spreader.Run(ctx) })
 			t.Cleanup(running.Wait)
 			time.Sleep(3 * time.Second)
-			return func() { cancel(); running.Wait() }
+			return func() {
+				cancel()
+				running.Wait()
+			}
 		}
 		expect := func(method, url string, status int, body string) {
 			t.Helper()
-			w, r := httptest.NewRecorder(), httptest.NewRequest(method, url, nil)
+			w := httptest.NewRecorder()
+			r := httptest.NewRequest(method, url, nil)
 			replicas[r.URL.Host].ServeHTTP(w, r)
 			if w.Code != status || !strings.Contains(w.Body.String(), body) {
 				t.Errorf("%s: got %d %q, want %d %q", url, w.Code, w.Body, status, body)

@@ -58,6 +58,7 @@ func ExampleWritten_transaction() {
 			return err
 		}
 		defer tx.Rollback()
+
 		err = fencing.Written(tx.ExecContext(ctx, `INSERT INTO fences (key, fence) VALUES ($1, $2)
 			ON CONFLICT (key) DO UPDATE SET fence = excluded.fence WHERE fences.fence <= excluded.fence`, key, fence))
 		if err != nil {
@@ -88,7 +89,9 @@ func TestRecipeWithStaleHolders(t *testing.T) {
 	set := fencing.NewScript(`return redis.call('SET', KEYS[1], ARGV[1])`)
 	for _, fencesRead := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
-			client, keys := redlocktest.Start(t, 1).Clients()[0], []string{"balance/7"}
+			client := redlocktest.Start(t, 1).Clients()[0]
+			keys := []string{"balance/7"}
+
 			overlaps := depositRepeatedly(t, func(ctx context.Context, lease *redlock.Lease) (err error) {
 				var balance int64
 				if fencesRead {
@@ -112,6 +115,7 @@ func TestRecipeWithStaleHolders(t *testing.T) {
 func depositRepeatedly(t *testing.T, deposit func(context.Context, *redlock.Lease) error) (overlaps int) {
 	nodes := redlocktest.Start(t, 3)
 	nodes.AllowStaleHolders()
+
 	var instances sync.WaitGroup
 	for range 3 {
 		locker := nodes.Locker(redlock.Config{}) // one per instance

@@ -22,11 +22,12 @@ func dial() *redlock.Locker {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	locker, err := redlock.Dial([]string{node.Addr()}, redlock.Config{NodeTimeout: time.Minute})
-	if err == nil {
-		err = locker.Init(context.Background())
-	}
 	if err != nil {
+		log.Fatal(err)
+	}
+	if err := locker.Init(context.Background()); err != nil {
 		log.Fatal(err)
 	}
 	return locker
@@ -36,6 +37,7 @@ func dial() *redlock.Locker {
 func ExampleNewLocker() {
 	locker := dial()
 	defer locker.Close()
+
 	done := make(chan struct{})
 	report := func() {
 		fmt.Println("reporting")
@@ -68,7 +70,10 @@ func Example_robfigCron() {
 	once := func(name string, atLeast time.Duration) cron.JobWrapper {
 		return func(job cron.Job) cron.Job {
 			return cron.FuncJob(func() {
-				err := locker.WithMaxWait(0).Once(context.Background(), "cron/"+name, atLeast, func(context.Context) error { job.Run(); return nil })
+				err := locker.WithMaxWait(0).Once(context.Background(), "cron/"+name, atLeast, func(context.Context) error {
+					job.Run()
+					return nil
+				})
 				skipped := redlock.NotStarted(err) && errors.Is(err, redlock.ErrHeld) // another process got the job
 				if err != nil && !skipped {
 					log.Print(err)
@@ -76,8 +81,10 @@ func Example_robfigCron() {
 			})
 		}
 	}
+
 	schedule := cron.New()
-	id, err := schedule.AddJob("0 3 * * *", cron.NewChain(once("report", time.Hour)).Then(cron.FuncJob(report)))
+	job := cron.NewChain(once("report", time.Hour)).Then(cron.FuncJob(report))
+	id, err := schedule.AddJob("0 3 * * *", job)
 	if err != nil {
 		log.Fatal(err)
 	}

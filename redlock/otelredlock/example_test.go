@@ -32,6 +32,7 @@ func ExampleObserver() {
 		log.Fatal(err)
 	}
 	defer locker.Close()
+
 	ctx := context.Background()
 	if err := locker.Init(ctx); err != nil { // only because this server is a throwaway
 		log.Fatal(err)

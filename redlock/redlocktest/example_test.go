@@ -20,7 +20,8 @@ func Example() {
 
 	nodes := redlocktest.Start(t, 3)
 	cfg := redlock.Config{NodeTimeout: time.Minute, Logger: slog.New(slog.DiscardHandler)}
-	first, second := nodes.Locker(cfg), nodes.Locker(cfg)
+	first := nodes.Locker(cfg)
+	second := nodes.Locker(cfg)
 	nodes.Disconnect(0)
 
 	ctx := context.Background()

@@ -59,6 +59,7 @@ func (c *run) clientVariables() []string {
 	if c.Nodes.Layout == testbed.Independent {
 		return []string{"CHAOS_REDIS_ADDRS=" + strings.Join(c.addrs, ",")}
 	}
+
 	u, _ := url.Parse(c.addrs[0]) // the test bed has built it
 	password, _ := u.User.Password()
 	return []string{
@@ -82,6 +83,7 @@ func (c *run) connectionAdvice(connected bool) string {
 		}
 		return advice
 	}
+
 	flags := "--network host"
 	for _, variable := range c.redlockVariables() {
 		name, _, _ := strings.Cut(variable, "=")
@@ -101,18 +103,22 @@ func (c *run) requirements() string {
 	if n := c.Nodes.Replicas(); n > 0 {
 		replicas = fmt.Sprintf("a Config.Replicas of %d", n)
 	}
+
 	deployment := "no Config.Deployment (or pass --deployment)"
 	if c.Deployment != "" {
 		deployment = "the deployment " + chaos.Quote(c.Deployment)
 	}
+
 	database := "database 0"
 	if n := c.databases(); n > 1 {
 		database = fmt.Sprintf("a database from 0 to %d", n-1)
 	}
+
 	login := "no password"
 	if c.Nodes.Layout != testbed.Independent && !slices.Contains(c.Nodes.Variants, testbed.NoLogins) {
 		login = "the user in $CHAOS_REDIS_USERNAME"
 	}
+
 	return fmt.Sprintf("These nodes require %s, %s, %s, %s, no TLS, and every address in $REDLOCK_ADDRS.", replicas, deployment, database, login)
 }
 

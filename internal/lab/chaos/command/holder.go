@@ -38,13 +38,15 @@ func (c *run) Find(ctx context.Context, fault testbed.Fault) (testbed.Victim, st
 	patience := kindPatience
 	if fault.Adaptive {
 		timing.Sleep(ctx, time.Until(c.nextStrikeTime()))
-		defer time.AfterFunc(searchTime, func() { c.Hint("%s:holder is still waiting for a holder", fault.Kind) }).Stop()
+		hint := time.AfterFunc(searchTime, func() { c.Hint("%s:holder is still waiting for a holder", fault.Kind) })
+		defer hint.Stop()
 	} else {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, searchTime)
 		defer cancel()
 		patience = searchTime / 2
 	}
+
 	s := c.newSearch(fault.Kind, patience)
 	for ctx.Err() == nil {
 		hit, wait := c.tryStrike(s, fault)
@@ -66,12 +68,15 @@ func (c *run) nextStrikeTime() time.Time {
 	if len(c.strikes) == 0 {
 		return time.Time{}
 	}
-	last, hits := c.strikes[len(c.strikes)-1], 0
+
+	last := c.strikes[len(c.strikes)-1]
+	hits := 0
 	for _, s := range c.strikes {
 		if s.hold.Key == last.hold.Key && !s.brief {
 			hits++
 		}
 	}
+
 	calm := recoveryTime
 	if c.Duration == 0 && !last.brief && hits%strikesPerKey == 0 {
 		calm = max(calm, last.ended.Sub(c.strikes[0].began)/2)
@@ -82,11 +87,13 @@ func (c *run) nextStrikeTime() time.Time {
 func (c *run) newSearch(fault testbed.FaultKind, patience time.Duration) *search {
 	s := &search{fault: fault, began: time.Now(), patience: patience,
 		kindHits: map[string]int{}, keyHits: map[string]int{}, spared: map[*tap.Client]time.Time{}}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, earlier := range c.strikes {
 		h := c.tap.Follow(earlier.hold)
-		if missed := !h.Released.IsZero() && h.Released.Before(earlier.ended); !missed {
+		missed := !h.Released.IsZero() && h.Released.Before(earlier.ended)
+		if !missed {
 			s.kindHits[h.Kind] += earlier.weight()
 			s.keyHits[h.Key]++
 		}
@@ -103,19 +110,23 @@ func (c *run) newSearch(fault testbed.FaultKind, patience time.Duration) *search
 func (c *run) tryStrike(s *search, fault testbed.Fault) (_ *strike, wait time.Duration) {
 	c.finding.Lock()
 	defer c.finding.Unlock()
+
 	t, found := s.next(time.Now(), c.tap.Kinds())
 	if !found {
 		return nil, workStart
 	}
+
 	hit := &strike{run: c, fault: fault, hold: t.Hold, brief: t.brief}
 	if fault.Kind != testbed.Cut {
 		// The first lookup may take longer than the hold, but the next one is cached.
 		hit.process = c.processOf(t.Client)
 	}
-	if unreachable := fault.Kind != testbed.Cut && hit.process == nil; unreachable || c.isStruck(hit) {
+	isUnreachable := fault.Kind != testbed.Cut && hit.process == nil
+	if isUnreachable || c.isStruck(hit) {
 		s.spared[t.Client] = time.Now().Add(recoveryTime / 2) // it may be reconnecting
 		return nil, 0
 	}
+
 	if wait := time.Until(t.earliest); wait > timerSlack {
 		return nil, wait
 	}
@@ -125,11 +136,13 @@ func (c *run) tryStrike(s *search, fault testbed.Fault) (_ *strike, wait time.Du
 	if time.Now().After(t.latest) {
 		return nil, 0
 	}
+
 	hit.began = time.Now()
 	if hit.process != nil && !c.catch(hit) {
 		return nil, 0
 	}
 	c.tap.Follow(t.Hold)
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.strikes = append(c.strikes, hit)
@@ -169,7 +182,8 @@ func (c *run) isStruck(hit *strike) bool {
 	defer c.mu.Unlock()
 	for _, s := range c.strikes {
 		sameProcess := s.process != nil && hit.process != nil && s.process.Pid == hit.process.Pid
-		if (s.hold.Client == hit.hold.Client || sameProcess) && s.ended.IsZero() {
+		sameVictim := sameProcess || s.hold.Client == hit.hold.Client
+		if sameVictim && s.ended.IsZero() {
 			return true
 		}
 	}
@@ -197,6 +211,7 @@ func (c *run) processOf(client *tap.Client) *os.Process {
 	if c.processes == nil || len(c.processes) > 100 {
 		c.processes = map[*tap.Client]*os.Process{}
 	}
+
 	root := c.supervisor.Cmd.Process.Pid
 	candidates := descendants(root)
 	for _, conn := range connections {

@@ -18,29 +18,53 @@ const suspiciousHold = 10 * time.Second
 // narrate announces takeovers, the first stale holder of each kind of key, and suspicious holds. It looks
 // once more when ctx is done.
 func (c *run) narrate(ctx context.Context) {
-	takenOver, overlapped, suspected := map[*strike]bool{}, map[string]bool{}, map[string]bool{}
-	for running := true; running; {
-		running = timing.Sleep(ctx, 250*time.Millisecond)
-		c.mu.Lock()
-		strikes := slices.Clone(c.strikes)
-		c.mu.Unlock()
-		for _, s := range strikes {
-			if h := c.tap.Follow(s.hold); !takenOver[s] && !h.TakenOver.IsZero() {
-				takenOver[s] = true
-				c.Announce(chaos.Event{At: h.TakenOver.Sub(c.Start), Text: "another client acquired " + chaos.Quote(h.Key)})
-			}
+	n := narrator{run: c, takenOver: map[*strike]bool{}, overlapped: map[string]bool{}, suspected: map[string]bool{}}
+	for {
+		running := timing.Sleep(ctx, 250*time.Millisecond)
+		n.announceTakeovers()
+		n.announceStaleHolders()
+		if !running {
+			return
 		}
-		for _, k := range c.tap.Kinds() {
-			if k.Overlaps > 0 && !overlapped[k.Pattern] {
-				overlapped[k.Pattern] = true
-				c.Say("%s has had its first stale holder", chaos.Quote(k.Pattern))
-			}
+		n.hintForgottenUnlocks()
+	}
+}
+
+// A narrator remembers what has been announced, so that nothing is announced twice.
+type narrator struct {
+	*run
+	takenOver  map[*strike]bool
+	overlapped map[string]bool // by kind of key
+	suspected  map[string]bool // by kind of key
+}
+
+func (n narrator) announceTakeovers() {
+	n.mu.Lock()
+	strikes := slices.Clone(n.strikes)
+	n.mu.Unlock()
+
+	for _, s := range strikes {
+		if h := n.tap.Follow(s.hold); !n.takenOver[s] && !h.TakenOver.IsZero() {
+			n.takenOver[s] = true
+			n.Announce(chaos.Event{At: h.TakenOver.Sub(n.Start), Text: "another client acquired " + chaos.Quote(h.Key)})
 		}
-		for _, f := range c.forgotten() {
-			if running && f.Held >= suspiciousHold && !suspected[f.Kind] {
-				suspected[f.Kind] = true
-				c.Hint("%s", f)
-			}
+	}
+}
+
+func (n narrator) announceStaleHolders() {
+	for _, k := range n.tap.Kinds() {
+		if k.Overlaps > 0 && !n.overlapped[k.Pattern] {
+			n.overlapped[k.Pattern] = true
+			n.Say("%s has had its first stale holder", chaos.Quote(k.Pattern))
+		}
+	}
+}
+
+func (n narrator) hintForgottenUnlocks() {
+	for _, f := range n.forgotten() {
+		if f.Held >= suspiciousHold && !n.suspected[f.Kind] {
+			n.suspected[f.Kind] = true
+			n.Hint("%s", f)
 		}
 	}
 }

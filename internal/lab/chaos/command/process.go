@@ -34,49 +34,67 @@ type processes map[int][]process
 
 // processTable lists all processes except zombies.
 func processTable() processes {
+	list := listWithPS
+	if hasProcFS {
+		list = listWithProcFS
+	}
+
 	table := processes{}
-	add := func(p process) {
+	for _, p := range list() {
 		if p.state != 'Z' {
 			table[p.parent] = append(table[p.parent], p)
 		}
 	}
-	if !hasProcFS {
-		out, _ := exec.Command("ps", "-A", "-o", "pid=", "-o", "state=", "-o", "ppid=", "-o", "pgid=", "-o", "ucomm=").Output()
-		for line := range strings.Lines(string(out)) {
-			p, state := process{handlesTERM: true}, ""
-			if n, _ := fmt.Sscan(line, &p.pid, &state, &p.parent, &p.group, &p.name); n >= 4 {
-				p.state = state[0]
-				add(p)
-			}
+	return table
+}
+
+func listWithPS() (all []process) {
+	out, _ := exec.Command("ps", "-A", "-o", "pid=", "-o", "state=", "-o", "ppid=", "-o", "pgid=", "-o", "ucomm=").Output()
+	for line := range strings.Lines(string(out)) {
+		p := process{handlesTERM: true}
+		var state string
+		if n, _ := fmt.Sscan(line, &p.pid, &state, &p.parent, &p.group, &p.name); n >= 4 {
+			p.state = state[0]
+			all = append(all, p)
 		}
-		return table
 	}
+	return all
+}
+
+func listWithProcFS() (all []process) {
 	dirs, _ := filepath.Glob("/proc/[0-9]*")
 	for _, dir := range dirs {
 		pid, _ := strconv.Atoi(filepath.Base(dir))
 		if p, exists := readProcess(pid); exists {
-			add(p)
+			all = append(all, p)
 		}
 	}
-	return table
+	return all
 }
 
 // readProcess parses /proc/PID/stat, which has the form PID (NAME) STATE PARENT GROUP ... See proc(5).
 func readProcess(pid int) (p process, exists bool) {
 	const state, parent, group, caught, exitCode = 0, 1, 2, 31, 49
 	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-	nameStart, nameEnd := bytes.IndexByte(stat, '('), bytes.LastIndexByte(stat, ')') // a name may contain anything
+	nameStart := bytes.IndexByte(stat, '(')
+	nameEnd := bytes.LastIndexByte(stat, ')') // a name may contain anything
 	fields := strings.Fields(string(stat[nameEnd+1:]))
 	if nameStart < 0 || len(fields) <= exitCode {
 		return p, false
 	}
+
 	number := func(field int) int {
 		n, _ := strconv.Atoi(fields[field])
 		return n
 	}
 	return process{
-		pid: pid, parent: number(parent), group: number(group), name: string(stat[nameStart+1 : nameEnd]), state: fields[state][0],
-		handlesTERM: number(caught)&(1<<(syscall.SIGTERM-1)) != 0, status: syscall.WaitStatus(number(exitCode)),
+		pid:         pid,
+		parent:      number(parent),
+		group:       number(group),
+		name:        string(stat[nameStart+1 : nameEnd]),
+		state:       fields[state][0],
+		handlesTERM: number(caught)&(1<<(syscall.SIGTERM-1)) != 0,
+		status:      syscall.WaitStatus(number(exitCode)),
 	}, true
 }
 
@@ -102,6 +120,7 @@ func descendants(root int) (pids []int) {
 		}
 		return pids
 	}
+
 	pids = []int{root}
 	for i := 0; i < len(pids); i++ {
 		for _, thread := range threadsOf(pids[i]) {
@@ -145,6 +164,7 @@ func connectedBy(c tap.Connection, candidates []int) int {
 		}
 		return 0
 	}
+
 	socket := fmt.Sprintf("socket:[%d]", socketInode(c))
 	if socket == "socket:[0]" { // some sandboxes do not support the query
 		socket = socketName(c)
@@ -163,7 +183,9 @@ func connectedBy(c tap.Connection, candidates []int) int {
 // socketName returns how /proc/PID/fd names the client's end of a connection, or "".
 func socketName(c tap.Connection) string {
 	const local, remote, state, inode, established = 1, 2, 3, 9, "01"
-	from, to := fmt.Sprintf(":%04X", c.Client.Port()), fmt.Sprintf(":%04X", c.Proxy.Port())
+	from := fmt.Sprintf(":%04X", c.Client.Port())
+	to := fmt.Sprintf(":%04X", c.Proxy.Port())
+
 	for _, table := range []string{"/proc/net/tcp", "/proc/net/tcp6"} {
 		text, _ := os.ReadFile(table)
 		for line := range strings.Lines(string(text)) {
@@ -171,7 +193,8 @@ func socketName(c tap.Connection) string {
 				continue
 			}
 			f := strings.Fields(line)
-			if len(f) > inode && f[state] == established && strings.HasSuffix(f[local], from) && strings.HasSuffix(f[remote], to) {
+			isEstablished := len(f) > inode && f[state] == established
+			if isEstablished && strings.HasSuffix(f[local], from) && strings.HasSuffix(f[remote], to) {
 				return "socket:[" + f[inode] + "]"
 			}
 		}

@@ -27,12 +27,14 @@ func socketInode(c tap.Connection) uint32 {
 		return 0
 	}
 	defer unix.Close(fd)
+
 	request := make([]byte, requestSize)
 	binary.NativeEndian.PutUint32(request, requestSize)
 	binary.NativeEndian.PutUint16(request[4:], unix.SOCK_DIAG_BY_FAMILY)
 	binary.NativeEndian.PutUint16(request[6:], unix.NLM_F_REQUEST)
 	body := request[unix.NLMSG_HDRLEN:] // struct inet_diag_req_v2
-	body[0], body[1] = unix.AF_INET, unix.IPPROTO_TCP
+	body[0] = unix.AF_INET
+	body[1] = unix.IPPROTO_TCP
 	binary.BigEndian.PutUint16(body[8:], c.Client.Port())
 	binary.BigEndian.PutUint16(body[10:], c.Proxy.Port())
 	copy(body[12:], c.Client.Addr().Unmap().AsSlice())
@@ -41,6 +43,7 @@ func socketInode(c tap.Connection) uint32 {
 	if _, err := unix.Write(fd, request); err != nil {
 		return 0
 	}
+
 	reply := make([]byte, 1024)
 	n, _, err := unix.Recvfrom(fd, reply, unix.MSG_DONTWAIT) // the kernel answers during the write
 	if err != nil || n < inodeAt+4 || binary.NativeEndian.Uint16(reply[4:]) != unix.SOCK_DIAG_BY_FAMILY {

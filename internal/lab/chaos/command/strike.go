@@ -76,11 +76,12 @@ func (s *strike) AwaitEnd(ctx context.Context) {
 	if s.hold.TTL <= max(tap.LongestTTL, s.run.MaxTTL) {
 		limit += s.hold.TTL
 	}
+
 	for timing.Sleep(ctx, workStart) {
 		h := s.run.tap.Follow(s.hold)
 		rivalIsWorking := !h.TakenOver.IsZero() && time.Since(h.TakenOver) > 5*workStart
 		elapsed := time.Since(s.began)
-		over := elapsed >= limit || rivalIsWorking && elapsed >= s.fault.Length
+		over := elapsed >= limit || (rivalIsWorking && elapsed >= s.fault.Length)
 		if over || !h.Released.IsZero() {
 			return
 		}
@@ -111,6 +112,7 @@ func (s *strike) effect(h tap.Hold, stopped, exited time.Time) Effect {
 	if s.fault.Kind == testbed.Kill {
 		ended = exited
 	}
+
 	if h.TakenOver.IsZero() || h.TakenOver.After(ended) {
 		const rivalDelay = 500 * time.Millisecond // how long a waiting client may need to notice an expiry
 		ranItsCourse := ended.Before(stopped) && ended.Before(exited)
@@ -125,11 +127,13 @@ func (s *strike) effect(h tap.Hold, stopped, exited time.Time) Effect {
 		}
 		return NotExpired
 	}
+
 	runsSince := ended
 	if s.fault.Kind == testbed.Cut { // it was never stopped
 		runsSince = h.TakenOver
 	}
-	ranAgain := h.LastSeen.After(runsSince) || !s.died && exited.Sub(ended) > reactionTime
+	outlivedFault := !s.died && exited.Sub(ended) > reactionTime
+	ranAgain := h.LastSeen.After(runsSince) || outlivedFault
 	if s.fault.Kind == testbed.Kill || ranAgain {
 		return TakenOver
 	}

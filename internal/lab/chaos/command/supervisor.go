@@ -42,30 +42,43 @@ func supervise(pipe *testbed.Pipe, args, env []string) error {
 	adoptOrphans()
 	syscall.CloseOnExec(3)
 	syscall.CloseOnExec(4)
+
 	cmd := exec.Command(args[0], args[1:]...)
-	cmd.Env, cmd.SysProcAttr = env, supervised()
+	cmd.Env = env
+	cmd.SysProcAttr = supervised()
 	cmd.Stdout, cmd.Stderr = os.NewFile(3, "stdout"), os.NewFile(4, "stderr")
 	if err := cmd.Start(); err != nil {
 		return errors.Join(pipe.Send(0), pipe.Send(exit{Error: err.Error()}))
 	}
+
 	pid := cmd.Process.Pid
-	_ = pipe.Send(pid) // if the run has died, the loop below notices
-	go func() {        // runs until this process exits
-		for signal := syscall.Signal(0); pipe.Receive(&signal) == nil; {
-			_ = syscall.Kill(-pid, signal)
-		}
-		_ = cmd.Process.Kill()
-	}()
-	var end exit
-	for { // reap adopted orphans too
-		reaped, err := syscall.Wait4(-1, &end.Status, 0, nil)
-		if reaped == pid || err != nil && err != syscall.EINTR {
-			break
-		}
-	}
+	_ = pipe.Send(pid)                   // if the run has died, forwardSignals notices
+	go forwardSignals(pipe, cmd.Process) // runs until this process exits
+
+	end := exit{Status: reapUntil(pid)}
 	_ = syscall.Kill(-pid, syscall.SIGKILL)
 	killDescendants()
 	return pipe.Send(end)
+}
+
+// forwardSignals sends the signals from pipe to the command's group, and kills the command when pipe is closed.
+func forwardSignals(pipe *testbed.Pipe, command *os.Process) {
+	var signal syscall.Signal
+	for pipe.Receive(&signal) == nil {
+		_ = syscall.Kill(-command.Pid, signal)
+	}
+	_ = command.Kill()
+}
+
+// reapUntil reaps children, including adopted orphans, until pid has exited. It returns that one's status.
+func reapUntil(pid int) (status syscall.WaitStatus) {
+	for {
+		reaped, err := syscall.Wait4(-1, &status, 0, nil)
+		failed := err != nil && err != syscall.EINTR
+		if reaped == pid || failed {
+			return status
+		}
+	}
 }
 
 // killDescendants kills and reaps all descendants of this process. It gives up after 5 s, because
@@ -80,6 +93,7 @@ func killDescendants() {
 		if reaped > 0 {
 			continue
 		}
+
 		// Only children are killed, since their IDs cannot be reused before they are reaped. Their
 		// own children are then adopted.
 		for _, child := range processTable()[self] {

@@ -22,12 +22,15 @@ func (c *run) terminate(alive context.Context, command int) (unhandled bool) {
 	alive, cancel := context.WithTimeout(alive, killDelay)
 	defer cancel()
 	defer func() { <-alive.Done() }()
-	root, table := c.supervisor.Cmd.Process.Pid, processTable()
+
+	root := c.supervisor.Cmd.Process.Pid
+	table := processTable()
 	services := servicesBelow(table, root)
 	if len(services) == 0 || slices.ContainsFunc(services, func(p process) bool { return p.pid == command }) {
 		_ = c.supervisor.Send(syscall.SIGTERM) // to the process group; the command may have just exited
 		return false
 	}
+
 	// While a wrapper is stopped, its children remain as zombies, whose exit status can be read.
 	for _, service := range services {
 		if wrapper := openDescendant(root, service.parent); wrapper != nil && hasProcFS {
@@ -36,25 +39,32 @@ func (c *run) terminate(alive context.Context, command int) (unhandled bool) {
 			awaitState(alive, service.parent, "TZ")
 		}
 	}
-	var handles []*os.Process
-	for _, service := range services {
-		for _, p := range append(table.below(service.pid), service) {
-			if p == service || p.group == command {
-				handles = append(handles, openDescendant(root, p.pid))
-			}
-		}
+
+	for _, p := range openServices(table, root, command, services) {
+		_ = p.Signal(syscall.SIGTERM)
 	}
-	for _, handle := range handles {
-		if handle != nil {
-			_ = handle.Signal(syscall.SIGTERM)
-		}
-	}
+
 	for _, service := range services {
 		if hasProcFS && killedByTERM(awaitState(alive, service.pid, "Z").status) {
 			unhandled = true
 		}
 	}
 	return unhandled
+}
+
+// openServices opens the services, and those of their descendants that are in the given process group.
+func openServices(table processes, root, group int, services []process) (handles []*os.Process) {
+	for _, service := range services {
+		for _, p := range append(table.below(service.pid), service) {
+			if p != service && p.group != group {
+				continue
+			}
+			if handle := openDescendant(root, p.pid); handle != nil {
+				handles = append(handles, handle)
+			}
+		}
+	}
+	return handles
 }
 
 // servicesBelow returns the topmost descendants of a process that handle SIGTERM and are not wrappers.

@@ -183,6 +183,7 @@ func (c *client) share(ctx context.Context, call workload.Call, timeout, hold ti
 		}
 		work(h.Attempt, func() { h.Hold(ctx, hold) })
 	}
+
 	if err := c.caller(ctx).Lock(waiting, call); errors.Is(err, workload.ErrTicketLeft) {
 		_ = c.pipe.Send(message{Left: true})
 	}

@@ -23,30 +23,43 @@ func (r *run) Find(_ context.Context, fault testbed.Fault) (testbed.Victim, stri
 	return nil, ""
 }
 
-// findWorker returns the operator, or the worker that the fault fits best. Workers of the first release
-// cannot be slowed down, and only those of this revision can be cut off.
+// findWorker returns the operator, or the worker that the fault fits best.
 func (r *run) findWorker(fault testbed.Fault) *testbed.Worker {
 	if fault.Target == "operator" {
 		return r.operator.Load()
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	var found *testbed.Worker
 	best := unfit
 	for _, i := range rand.Perm(len(r.workers)) {
 		w := r.workers[i]
-		unsupported := fault.Kind == testbed.Slow && r.version(i) == firstVersion || fault.Kind == testbed.Cut && r.other(i) != nil
-		if r.hitWorkers[w.Name] || unsupported {
+		if r.hitWorkers[w.Name] || !r.supports(i, fault.Kind) {
 			continue
 		}
 		if fit := r.fit(fault, i+1); fit > best {
 			found, best = w, fit
 		}
 	}
+
 	if found != nil {
 		r.hitWorkers[found.Name] = true
 	}
 	return found
+}
+
+// supports reports whether a kind of fault can hit worker i. Workers of the first release cannot be slowed
+// down, and only those of this revision can be cut off.
+func (r *run) supports(i int, kind testbed.FaultKind) bool {
+	switch kind {
+	case testbed.Slow:
+		return r.version(i) != firstVersion
+	case testbed.Cut:
+		return r.other(i) == nil
+	}
+	return true
 }
 
 // How suitable a process is as the target of a fault.
@@ -63,6 +76,7 @@ func (r *run) fit(fault testbed.Fault, process int) int {
 	if fault.Target != "holder" {
 		return fits
 	}
+
 	fit := unfit
 	for _, a := range r.holding {
 		forLong := strings.HasPrefix(a.Keys[0], "long") || a.Keys[0] == "leader" || a.Spread
@@ -81,39 +95,56 @@ func (r *run) fit(fault testbed.Fault, process int) int {
 func (r *run) inject(i testbed.Injection) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	// Process 0 is the operator.
 	process := 1 + slices.IndexFunc(r.workers, func(w *testbed.Worker) bool { return w.Name == i.Client })
 	f := r.Record(i, chaos.Victim{Process: process})
 	if i.Started.IsZero() {
 		return
 	}
-	over := !i.Over.IsZero()
+
 	if i.Until < r.Duration {
-		if i.Active.IsZero() {
-			r.endingFaults++
-		} else if over {
-			r.endingFaults--
-			ended := i.Over
-			if r.Nodes.Layout != testbed.Independent { // clients lock while an old master rejoins
-				ended = i.Stopping
-			}
-			if !i.Paced { // waiting for recovery must not prolong the run
-				r.end = max(r.end, ended.Sub(r.Start)+r.Duration-i.Until)
-			}
-		}
+		r.postponeEnd(i)
 	}
-	if !over {
+	if !i.Over.IsZero() {
+		r.recordAftermath(i, f)
+	}
+}
+
+// postponeEnd keeps the run going until a fault is over, and then for as long as was planned. mu must be held.
+func (r *run) postponeEnd(i testbed.Injection) {
+	if i.Active.IsZero() {
+		r.endingFaults++
 		return
 	}
+	if i.Over.IsZero() {
+		return
+	}
+	r.endingFaults--
+
+	ended := i.Over
+	if r.Nodes.Layout != testbed.Independent { // clients lock while an old master rejoins
+		ended = i.Stopping
+	}
+	if !i.Paced { // waiting for recovery must not prolong the run
+		r.end = max(r.end, ended.Sub(r.Start)+r.Duration-i.Until)
+	}
+}
+
+// recordAftermath records what a fault that is over has done to the clients. mu must be held.
+func (r *run) recordAftermath(i testbed.Injection, f history.Fault) {
 	r.History.Obstacles = append(r.History.Obstacles, obstaclesOf(i, f, r.CausesRestartWait(i.Fault.Kind))...)
 	if i.Error != "" {
 		return
 	}
+
 	delay, _ := time.ParseDuration(i.Fault.Value)
-	if i.Client != "" && (delay >= redlock.DefaultNodeTimeout || i.Fault.Kind == testbed.Cut) { // no node answered it in time
+	noNodeAnswered := delay >= redlock.DefaultNodeTimeout || i.Fault.Kind == testbed.Cut
+	if i.Client != "" && noNodeAnswered {
 		stall := history.Span{From: f.Begin, Until: f.Recovered + chaos.Grace}
 		r.History.Stalls = append(r.History.Stalls, history.Stall{Process: f.Process, Span: stall})
 	}
+
 	if i.Client != "" && i.Fault.Kind == testbed.Kill {
 		r.keysLeft = true // its keys expire
 	} else {

@@ -25,10 +25,12 @@ func obstaclesOf(i testbed.Injection, f history.Fault, waits bool) (obstacles []
 	case waits:
 		o.Kind = history.Forgetful
 	}
+
 	if len(f.Nodes) == 0 {
 		return []history.Obstacle{o}
 	}
-	for _, o.Node = range f.Nodes {
+	for _, node := range f.Nodes {
+		o.Node = node
 		obstacles = append(obstacles, o)
 	}
 	return obstacles

@@ -20,6 +20,7 @@ func (r *run) readSettings(ctx context.Context) error {
 		return err
 	}
 	defer d.Close()
+
 	stored, used := d.StoredSettings(ctx)
 	if !used {
 		return nil
@@ -27,7 +28,10 @@ func (r *run) readSettings(ctx context.Context) error {
 	if r.Deployment != "" && r.Deployment != stored.Deployment {
 		return fmt.Errorf("these nodes belong to the deployment %q, not %q", stored.Deployment, r.Deployment)
 	}
-	r.MaxTTL, r.Deployment, r.stored = stored.MaxTTL, stored.Deployment, &stored
+
+	r.MaxTTL = stored.MaxTTL
+	r.Deployment = stored.Deployment
+	r.stored = &stored
 	return nil
 }
 
@@ -44,6 +48,7 @@ func (r *run) awaitAllNodes(ctx context.Context, locker *redlock.Locker) (why er
 				why = fmt.Errorf("refusing to inject faults while %s is not granting locks: %w", n.Addr, n.Err)
 			}
 		}
+
 		if !timing.Sleep(ctx, 200*time.Millisecond) {
 			if why == nil {
 				return ctx.Err()
@@ -62,6 +67,7 @@ func (r *run) checkRestored(ctx context.Context, observer task) {
 		return
 	}
 	defer locker.Close()
+
 	health, _ := locker.Check(ctx) // health is complete even without a majority
 	for i, n := range health.Nodes {
 		switch {

@@ -14,10 +14,14 @@ import (
 // This file presents the results of a run.
 
 func lead(r *chaos.Report, nodes int) []string {
-	processes, clients, began := 0, 0, r.Stopped
+	var processes, clients int
+	began := r.Stopped
 	for _, a := range r.History.Attempts {
-		processes, clients, began = max(processes, a.Process), max(clients, a.Client), min(began, a.Called)
+		processes = max(processes, a.Process)
+		clients = max(clients, a.Client)
+		began = min(began, a.Called)
 	}
+
 	text := fmt.Sprintf("%d clients in %d processes took locks on %s for %v, with a TTL of %v and a MaxTTL of %v.",
 		clients, processes, report.Count(nodes, "node"), (r.Stopped - began).Round(100*time.Millisecond), r.TTL, r.MaxTTL)
 	if all := summary(r.History.Attempts); all.P50 > 0 {
@@ -40,6 +44,7 @@ func tables(r *chaos.Report) []report.Block {
 			problems.Rows = append(problems.Rows, []string{fmt.Sprintf("%.2f s", p.At.Seconds()), p.Text})
 		}
 	}
+
 	blocks := []report.Block{{Heading: "Checks", Table: promises}}
 	if slices.ContainsFunc(r.Verdict.Results, func(one history.Result) bool { return one.Outcome == history.Unknown }) {
 		blocks[0].Text = "A question mark means that a check had too few samples to be conclusive."
@@ -59,29 +64,10 @@ func tables(r *chaos.Report) []report.Block {
 
 // charts returns the page's charts, which share one X axis.
 func charts(r *chaos.Report) []report.Block {
+	blocks := []report.Block{latencyBlock(r), leasesBlock(r)}
+
 	x := r.TimeAxis()
-	latency := report.Axis{Name: "latency", Scale: report.Log, Format: func(v float64) string { return report.Short(time.Duration(v * 1e9)) }}
-	bands, per := r.Bands(), r.Interval.Seconds()
-	middle := func(p chaos.Point) float64 { return (p.At + r.Interval/2).Seconds() }
-	chart := func(about string, y report.Axis, names []string, colors []report.Color, values func(chaos.Point) []float64) *report.Chart {
-		series := slices.DeleteFunc(slices.Clone(r.Series), func(p chaos.Point) bool { return p.At < r.FirstLock })
-		lines := report.Lines(series, middle, names, values)
-		for i := range lines {
-			lines[i].Color = colors[i]
-		}
-		return &report.Chart{About: about, X: x, Y: y, Lines: lines, Bands: bands}
-	}
-	blocks := []report.Block{
-		{Heading: "Latency", Text: "Time to lock an uncontended key. A gap means that no call succeeded.",
-			Chart: chart("latency over time", latency, []string{"p50", "p99"}, []report.Color{report.Green, report.Purple}, func(p chaos.Point) []float64 {
-				return []float64{p.P50.Seconds(), p.P99.Seconds()}
-			})},
-		{Heading: "Leases", Text: "Leases acquired per second, and failed attempts to lock an uncontended key.",
-			Chart: chart("leases over time", report.Axis{Name: "per second", Format: report.Grouped[float64]},
-				[]string{"leases per second", "failed calls per second"}, []report.Color{chaos.Held.Color, report.Red}, func(p chaos.Point) []float64 {
-					return []float64{float64(p.Leases) / per, float64(p.Failed) / per}
-				})},
-	}
+	bands := r.Bands()
 	if rows := r.NodeRows(); len(rows) > 0 {
 		blocks = append(blocks, report.Block{Heading: "Nodes", Chart: &report.Timeline{About: "what happened to each node", X: x, Bands: bands, Rows: rows}})
 	}
@@ -92,6 +78,43 @@ func charts(r *chaos.Report) []report.Block {
 	return blocks
 }
 
+func latencyBlock(r *chaos.Report) report.Block {
+	chart := seriesChart(r, []string{"p50", "p99"}, func(p chaos.Point) []float64 {
+		return []float64{p.P50.Seconds(), p.P99.Seconds()}
+	}, report.Green, report.Purple)
+	chart.About = "latency over time"
+	chart.Y = report.Axis{Name: "latency", Scale: report.Log, Format: func(seconds float64) string {
+		return report.Short(time.Duration(seconds * 1e9))
+	}}
+
+	return report.Block{Heading: "Latency", Chart: chart,
+		Text: "Time to lock an uncontended key. A gap means that no call succeeded."}
+}
+
+func leasesBlock(r *chaos.Report) report.Block {
+	seconds := r.Interval.Seconds()
+	chart := seriesChart(r, []string{"leases per second", "failed calls per second"}, func(p chaos.Point) []float64 {
+		return []float64{float64(p.Leases) / seconds, float64(p.Failed) / seconds}
+	}, chaos.Held.Color, report.Red)
+	chart.About = "leases over time"
+	chart.Y = report.Axis{Name: "per second", Format: report.Grouped[float64]}
+
+	return report.Block{Heading: "Leases", Chart: chart,
+		Text: "Leases acquired per second, and failed attempts to lock an uncontended key."}
+}
+
+// seriesChart draws one line for each of a point's values, beginning at the first lock.
+func seriesChart(r *chaos.Report, names []string, values func(chaos.Point) []float64, colors ...report.Color) *report.Chart {
+	series := slices.DeleteFunc(slices.Clone(r.Series), func(p chaos.Point) bool { return p.At < r.FirstLock })
+	middle := func(p chaos.Point) float64 { return (p.At + r.Interval/2).Seconds() }
+
+	lines := report.Lines(series, middle, names, values)
+	for i := range lines {
+		lines[i].Color = colors[i]
+	}
+	return &report.Chart{X: r.TimeAxis(), Lines: lines, Bands: r.Bands()}
+}
+
 func holders(r *chaos.Report) (rows []report.Row) {
 	spans := map[string][]report.Span{} // by key
 	for _, a := range r.History.Attempts {
@@ -99,6 +122,7 @@ func holders(r *chaos.Report) (rows []report.Row) {
 		if a.Own || held.From == held.Until {
 			continue
 		}
+
 		kind := chaos.Held
 		if a.Lost {
 			kind = report.Kind{Color: report.Orange, Name: "held, then lost"}
@@ -114,6 +138,7 @@ func holders(r *chaos.Report) (rows []report.Row) {
 				Title: fmt.Sprintf("process %d, client %d, fencing token %d", a.Process, a.Client, a.Fence)})
 		}
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(spans)) {
 		rows = append(rows, report.Row{Name: key, Spans: spans[key]})
 	}

@@ -16,7 +16,8 @@ import (
 // This file sums up a run in one picture: its conclusion, the nodes, and the holders of one key.
 
 func picture(r *chaos.Report) *report.Picture {
-	rows, block := nodeRows(r), report.Block{}
+	rows := nodeRows(r)
+	var block report.Block
 	if holds := clearestKey(r); len(holds) > 0 {
 		byProcess := map[int][]report.Span{}
 		for _, a := range holds {
@@ -28,6 +29,7 @@ func picture(r *chaos.Report) *report.Picture {
 		}
 		block.Text = fmt.Sprintf("One key, locked %s times by %d processes:", report.Grouped(len(holds)), len(byProcess))
 	}
+
 	block.Chart = &report.Timeline{About: "the nodes, and the holders of one key", X: r.TimeAxis(), Bands: r.Bands(), Rows: rows}
 	return &report.Picture{Title: headline(r), Blocks: []report.Block{block}, Narrow: true}
 }
@@ -59,6 +61,7 @@ func headline(r *chaos.Report) string {
 	if r.Verdict.Outcome != history.Pass || !slices.ContainsFunc(r.Verdict.Results, checksOverlap) {
 		return r.Conclusion
 	}
+
 	down := 0
 	for _, f := range r.History.Faults {
 		lockedMeanwhile := func(a history.Attempt) bool { return a.Error == "" && f.Active < a.Called && a.Returned < f.Ending }
@@ -66,6 +69,7 @@ func headline(r *chaos.Report) string {
 			down = max(down, len(f.Nodes))
 		}
 	}
+
 	if down == 0 {
 		return "No two holders overlapped."
 	}
@@ -76,17 +80,21 @@ func headline(r *chaos.Report) string {
 // keys whose holds are long enough to tell apart in a picture.
 func clearestKey(r *chaos.Report) []history.Attempt {
 	const bars = 50 // that fit across the picture
-	holds, total := map[string][]history.Attempt{}, map[string]time.Duration{}
+	holds := map[string][]history.Attempt{}
+	total := map[string]time.Duration{}
 	for _, a := range r.History.Attempts {
-		if held := a.Held(); held.From < held.Until && !a.Own && !a.Shared && a.Limit == 0 {
+		isExclusive := !a.Shared && a.Limit == 0
+		if held := a.Held(); isExclusive && !a.Own && held.From < held.Until {
 			for _, key := range a.Keys {
-				holds[key], total[key] = append(holds[key], a), total[key]+held.Until-held.From
+				holds[key] = append(holds[key], a)
+				total[key] += held.Until - held.From
 			}
 		}
 	}
 	if len(holds) == 0 {
 		return nil
 	}
+
 	visible := func(key string) int {
 		if total[key]/time.Duration(len(holds[key])) < r.Stopped/bars {
 			return 0

@@ -102,7 +102,8 @@ func (c *client) crash(ctx context.Context) {
 func (r *run) crash(w *testbed.Worker) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.hitWorkers[w.Name], r.keysLeft = true, true
+	r.hitWorkers[w.Name] = true
+	r.keysLeft = true
 	_ = w.Kill() // it may have exited already
 }
 

@@ -80,11 +80,13 @@ func Work(pipe *testbed.Pipe) (err error) {
 	if w.Next != nil {
 		return w.operate(context.Background())
 	}
+
 	var link *memory.Link
 	if w.Slowed {
 		link = new(memory.Link)
 	}
-	if w.locker, err = w.dial(link); err != nil {
+	w.locker, err = w.dial(link)
+	if err != nil {
 		return err
 	}
 	defer func() {
@@ -92,17 +94,25 @@ func Work(pipe *testbed.Pipe) (err error) {
 			err = errors.Join(err, pipe.Send(message{Left: true}))
 		}
 	}()
+
 	w.slots = w.locker.Semaphore(w.Prefix+shared.Semaphore, workload.Slots)
 	w.storage = redis.NewClient(&redis.Options{Addr: w.Storage})
 	defer w.storage.Close()
+
+	return w.runClients(link)
+}
+
+// runClients reports that the worker is ready, and runs its clients until the run closes the pipe.
+func (w *worker) runClients(link *memory.Link) error {
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
-	err = w.locker.Do(ctx, w.Prefix+chaos.ProcessName(w.Process), func(context.Context, *redlock.Lease) error {
-		return pipe.Send(message{Ready: true}) // now the connections are open
+	err := w.locker.Do(ctx, w.Prefix+chaos.ProcessName(w.Process), func(context.Context, *redlock.Lease) error {
+		return w.pipe.Send(message{Ready: true}) // now the connections are open
 	})
 	if err != nil {
 		return err
 	}
+
 	var clients sync.WaitGroup
 	for i, action := range w.Clients {
 		number := w.FirstClient + i
@@ -113,8 +123,18 @@ func Work(pipe *testbed.Pipe) (err error) {
 			}
 		})
 	}
-	clients.Go(func() { watchStalls(ctx, w.now, w.Process, func(m message) { _ = pipe.Send(m) }) })
-	for delay := time.Duration(0); pipe.Receive(&delay) == nil; { // until the run is over
+	clients.Go(func() { watchStalls(ctx, w.now, w.Process, func(m message) { _ = w.pipe.Send(m) }) })
+
+	w.applyDelays(link)
+	stop()
+	clients.Wait()
+	return nil
+}
+
+// applyDelays applies each delay that the run sends to link, until the run closes the pipe.
+func (w *worker) applyDelays(link *memory.Link) {
+	var delay time.Duration
+	for w.pipe.Receive(&delay) == nil {
 		if delay == testbed.CutOff {
 			link.SetFault(memory.Cut)
 			continue
@@ -122,9 +142,6 @@ func Work(pipe *testbed.Pipe) (err error) {
 		link.SetFault(memory.Healthy)
 		link.Slow(delay/2, delay)
 	}
-	stop()
-	clients.Wait()
-	return nil
 }
 
 // watchStalls reports whenever this process has not run for more than 200 ms, until ctx is done. A

@@ -26,17 +26,8 @@ func (r *run) task() task {
 
 // startWorkers starts the workers and waits until they are ready.
 func (r *run) startWorkers(ctx context.Context, storage string) (err error) {
-	client := 1
-	for i, clients := range r.Preset.Processes {
-		t := r.task()
-		t.Process, t.FirstClient, t.Storage = i+1, client, storage
-		t.Slowed = slices.ContainsFunc(r.Faults, func(f testbed.Fault) bool { return f.HitsClient() && (f.Kind == testbed.Slow || f.Kind == testbed.Cut) })
-		t.Clients = slices.DeleteFunc(slices.Clone(clients), func(name string) bool {
-			return r.Plain && actions[name].fenced || actions[name].since > r.version(i)
-		})
-		client += len(t.Clients)
-		r.tasks = append(r.tasks, t)
-	}
+	r.assignTasks(storage)
+
 	workers, err := testbed.StartWorkers(ctx, r.tasks, r.command, func(i int, w *testbed.Worker) {
 		r.working.Go(func() {
 			for w != nil {
@@ -45,6 +36,7 @@ func (r *run) startWorkers(ctx context.Context, storage string) (err error) {
 			}
 		})
 	})
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.workers = workers
@@ -52,6 +44,29 @@ func (r *run) startWorkers(ctx context.Context, storage string) (err error) {
 		close(r.stopping)
 	}
 	return err
+}
+
+// assignTasks creates a task for each of the preset's processes, with the actions that it supports.
+func (r *run) assignTasks(storage string) {
+	slowed := slices.ContainsFunc(r.Faults, func(f testbed.Fault) bool {
+		return f.HitsClient() && (f.Kind == testbed.Slow || f.Kind == testbed.Cut)
+	})
+
+	nextClient := 1
+	for i, clients := range r.Preset.Processes {
+		t := r.task()
+		t.Process = i + 1
+		t.FirstClient = nextClient
+		t.Storage = storage
+		t.Slowed = slowed
+		t.Clients = slices.DeleteFunc(slices.Clone(clients), func(name string) bool {
+			isWrongMode := r.Plain && actions[name].fenced
+			return isWrongMode || actions[name].since > r.version(i)
+		})
+
+		nextClient += len(t.Clients)
+		r.tasks = append(r.tasks, t)
+	}
 }
 
 // stopWorkers tells all workers to stop. It kills those that are still starting, which may not be
@@ -108,6 +123,7 @@ func (r *run) replace(i int) *testbed.Worker {
 	case <-r.stopping:
 	case <-time.After(r.restartDelay(i)):
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	select {
@@ -119,6 +135,7 @@ func (r *run) replace(i int) *testbed.Worker {
 	if !r.hitWorkers[name] { // it failed on its own
 		return nil
 	}
+
 	r.tasks[i].Seed++ // so that its clients make different random choices
 	r.tasks[i].Addrs = r.addrs
 	w, err := testbed.StartWorker(name, r.command(i), r.tasks[i])
@@ -144,7 +161,11 @@ func (r *run) started(w *testbed.Worker) {
 // listen records a worker's messages until it exits. If a fault killed it, its leases and memberships
 // are recorded as lasting until then.
 func (r *run) listen(w *testbed.Worker, process int) {
-	for m := (message{}); w.Receive(&m) == nil; m = (message{}) {
+	for {
+		var m message
+		if w.Receive(&m) != nil {
+			break
+		}
 		if m.Ready {
 			r.started(w)
 		}
@@ -154,12 +175,19 @@ func (r *run) listen(w *testbed.Worker, process int) {
 		r.take(m)
 	}
 	err := w.Wait()
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err != nil {
 		r.Trouble(err.Error())
 		r.keysLeft = true // it had no chance to report them
 	}
+
+	r.endRecordsOf(process)
+}
+
+// endRecordsOf ends the memberships and leases of a process that has exited. mu must be held.
+func (r *run) endRecordsOf(process int) {
 	for _, m := range r.members {
 		if m.Process == process {
 			m.Until = r.Now()
@@ -187,6 +215,7 @@ func leaseOf(a history.Attempt) lease { return lease{a.Client, a.Keys[0]} }
 func (r *run) take(m message) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	r.keysLeft = r.keysLeft || m.Left
 	if m.Stall != nil {
 		r.History.Stalls = append(r.History.Stalls, *m.Stall)
@@ -200,13 +229,17 @@ func (r *run) take(m message) {
 	if m.Trouble != "" {
 		r.Trouble(m.Trouble)
 	}
-	if m.Attempt == nil {
-		return
+	if m.Attempt != nil {
+		r.takeAttempt(*m.Attempt)
 	}
-	a := *m.Attempt
+}
+
+// takeAttempt records an attempt, and announces it unless its lease was only renewed. mu must be held.
+func (r *run) takeAttempt(a history.Attempt) {
 	if a.Error == "" && a.Ended == 0 {
-		before := r.holding[leaseOf(a)]
-		if r.holding[leaseOf(a)] = a; before.Owner == a.Owner { // it was renewed
+		isRenewal := r.holding[leaseOf(a)].Owner == a.Owner
+		r.holding[leaseOf(a)] = a
+		if isRenewal {
 			return
 		}
 	} else {

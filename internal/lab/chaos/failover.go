@@ -23,32 +23,41 @@ type handoff struct {
 func (r *Run) FailOver(ctx context.Context) error {
 	group, _ := access.GroupAt(r.Bed.AdminAddrs()[0]) // Only the Sentinel layout supports this fault.
 	return testbed.Patiently(ctx, func(ctx context.Context) error {
-		var h handoff
-		asked := false
-		result, err := failover.Run(ctx, failover.Config{Group: group, Progress: func(step failover.Step, _ string) {
-			switch step {
-			case failover.Checked:
-				h.From = r.Now()
-			case failover.Asked:
-				asked = true
-			case failover.Inherited:
-				h.Until = r.Now()
-			}
-		}})
-		if err != nil {
-			r.Say("planned-failover: %v", err)
-			h.Until, h.waits = r.Now(), true
-		} else {
-			r.Say("planned-failover: writes were paused for %.0fms, and none were lost", result.Pause)
-		}
-		if !asked {
-			return err
-		}
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		r.handoff = h
-		return nil
+		return r.tryFailover(ctx, failover.Config{Group: group})
 	})
+}
+
+// tryFailover makes one attempt, and records its handoff. It returns an error only if nothing has changed.
+func (r *Run) tryFailover(ctx context.Context, cfg failover.Config) error {
+	var h handoff
+	asked := false
+	cfg.Progress = func(step failover.Step, _ string) {
+		switch step {
+		case failover.Checked:
+			h.From = r.Now()
+		case failover.Asked:
+			asked = true
+		case failover.Inherited:
+			h.Until = r.Now()
+		}
+	}
+
+	result, err := failover.Run(ctx, cfg)
+	if err != nil {
+		r.Say("planned-failover: %v", err)
+		h.Until = r.Now()
+		h.waits = true
+	} else {
+		r.Say("planned-failover: writes were paused for %.0fms, and none were lost", result.Pause)
+	}
+	if !asked {
+		return err
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.handoff = h
+	return nil
 }
 
 // planned corrects f, the record of a completed planned failover. The checks allow no outage while the
@@ -56,7 +65,10 @@ func (r *Run) FailOver(ctx context.Context) error {
 // held.
 func (r *Run) planned(f history.Fault) history.Fault {
 	h := r.handoff
-	f.Begin, f.Active, f.Ending, f.Recovered = h.From, h.From, h.Until, h.Until+Grace
+	f.Begin = h.From
+	f.Active = h.From
+	f.Ending = h.Until
+	f.Recovered = h.Until + Grace
 	f.Failover = h.Until - h.From
 	if h.waits {
 		f.Recovered += r.RestartWait()

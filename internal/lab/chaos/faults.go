@@ -26,6 +26,7 @@ type Victim struct {
 func (r *Run) Record(i testbed.Injection, v Victim) (f history.Fault) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if i.Started.IsZero() {
 		why := i.Error
 		if i.Fault.Target == "holder" {
@@ -34,42 +35,55 @@ func (r *Run) Record(i testbed.Injection, v Victim) (f history.Fault) {
 		r.announce(Event{At: r.Now(), Text: fmt.Sprintf("skipped %s:%s: %s", i.Fault.Kind, i.Fault.Target, why)})
 		return f
 	}
-	over := !i.Over.IsZero()
+
 	f = r.fault(i, v)
 	r.faults[fmt.Sprint(i.Fault, i.From, i.Nodes, i.Client, i.Started.UnixNano())] = f
-	changes := i.Fault.Kind == testbed.Nodes
-	text, at := faultText(&f), r.Now()
 	r.trackDown(i)
+
 	switch {
-	case over && i.Error != "":
-		text = i.Error
-		r.History.Troubles = append(r.History.Troubles, text)
-	case over:
-		if i.Until == i.From && !changes {
-			return f // it was instantaneous
-		}
-		text = "end of " + text
-	case i.Stopping.IsZero() && !i.Replaced.IsZero():
+	case !i.Over.IsZero():
+		r.announceEnd(i, &f)
+	case !i.Stopping.IsZero(): // Its end is announced once it has been undone.
+	case !i.Replaced.IsZero():
 		r.announce(Event{At: r.Now(), Text: fmt.Sprintf("%s: new master after %s", Target(&f), report.Short(f.Failover))})
-		return f
-	case !i.Stopping.IsZero() || i.Error != "" || i.Active.IsZero() != changes:
-		return f // a change of the nodes is announced when it begins, and other faults when they take effect
-	default:
-		text, at = text+holding(&f), f.Begin
+	case i.Error == "" && isBeginning(i):
 		r.ran[r.label(i.Fault)]++
+		r.announce(Event{At: f.Begin, Text: faultText(&f) + holding(&f), Fault: &f})
 	}
-	r.announce(Event{At: at, Text: text, Fault: &f, Over: over})
 	return f
+}
+
+// isBeginning reports whether it is time to announce an injection. A change of the nodes is announced when
+// it starts, and other faults when they take effect.
+func isBeginning(i testbed.Injection) bool {
+	if i.Fault.Kind == testbed.Nodes {
+		return i.Active.IsZero()
+	}
+	return !i.Active.IsZero()
+}
+
+// announceEnd announces that an injection has been undone, or has failed. mu must be held.
+func (r *Run) announceEnd(i testbed.Injection, f *history.Fault) {
+	wasInstantaneous := i.Until == i.From && i.Fault.Kind != testbed.Nodes
+	switch {
+	case i.Error != "":
+		r.History.Troubles = append(r.History.Troubles, i.Error)
+		r.announce(Event{At: r.Now(), Text: i.Error, Fault: f, Over: true})
+	case !wasInstantaneous:
+		r.announce(Event{At: r.Now(), Text: "end of " + faultText(f), Fault: f, Over: true})
+	}
 }
 
 // trackDown tells Down about an injection that begins or has been undone. mu must be held.
 func (r *Run) trackDown(i testbed.Injection) {
-	if r.Down == nil || i.Fault.Kind != testbed.Kill && i.Fault.Kind != testbed.Pause {
+	stopsNodes := i.Fault.Kind == testbed.Kill || i.Fault.Kind == testbed.Pause
+	if r.Down == nil || !stopsNodes {
 		return
 	}
 	for _, n := range i.Nodes {
 		r.down[n] = i.Over.IsZero() || i.Error != ""
 	}
+
 	var names []string
 	for n, addr := range r.nodeAddrs() {
 		if r.down[n] {
@@ -89,14 +103,17 @@ type FaultCount struct {
 func (r *Run) FaultCounts() []FaultCount {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	var planned []testbed.Fault
 	for _, text := range r.Preset.Faults {
 		planned = append(planned, mustParse(text))
 	}
+
 	counts := []FaultCount{}
 	for _, f := range append(planned, r.Faults...) {
 		count := FaultCount{r.label(f), r.ran[r.label(f)]}
-		if isFirstList := f.Kind == testbed.Nodes && f.Start == 0; !isFirstList && !slices.Contains(counts, count) {
+		isFirstList := f.Kind == testbed.Nodes && f.Start == 0
+		if !isFirstList && !slices.Contains(counts, count) {
 			counts = append(counts, count)
 		}
 	}
@@ -123,7 +140,7 @@ func (r *Run) RecordFirstNodes(list testbed.Fault) {
 func (r *Run) CausesRestartWait(kind testbed.FaultKind) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return effects[kind].waits || kind == testbed.PlannedFailover && r.handoff.waits
+	return effects[kind].waits || (kind == testbed.PlannedFailover && r.handoff.waits)
 }
 
 // fault returns the history record of an injection in its current state.
@@ -134,33 +151,57 @@ func (r *Run) fault(i testbed.Injection, v Victim) history.Fault {
 		}
 		return t.Sub(r.Start)
 	}
-	f := history.Fault{Name: faultName(i.Fault), Begin: at(i.Started), Active: at(i.Active), Ending: at(i.Stopping), Recovered: at(i.Over)}
-	effect := effects[i.Fault.Kind]
+	f := history.Fault{
+		Name:      faultName(i.Fault),
+		Begin:     at(i.Started),
+		Active:    at(i.Active),
+		Ending:    at(i.Stopping),
+		Recovered: at(i.Over),
+	}
+
 	switch {
 	case i.Fault.Kind == testbed.Nodes: // a membership change takes time, and is never undone
 		f.Active = f.Begin
-		return f
 	case i.Client != "":
-		f.Process, f.Client, f.Key = v.Process, v.Client, v.Key
-		return f
+		f.Process = v.Process
+		f.Client = v.Client
+		f.Key = v.Key
+	default:
+		f = r.onNodes(f, i)
 	}
+	return f
+}
+
+// onNodes completes the record of a fault on nodes.
+func (r *Run) onNodes(f history.Fault, i testbed.Injection) history.Fault {
 	for _, n := range i.Nodes {
 		f.Nodes = append(f.Nodes, n+1)
 	}
-	f.Tolerated = i.Error == "" && isSmallDelay(i.Fault)
-	// The checks can tell whether a majority is down only if the list always contains all nodes.
-	f.Down = effect.away && i.Error == "" && r.History.Nodes == len(r.Bed.Nodes())
+
 	if i.Error != "" { // the nodes may or may not be down
-		f.Name, f.Failed, f.Ending, f.Recovered = "failed "+f.Name, true, Forever, Forever
-	} else if f.Recovered != Forever {
-		if f.Recovered += Grace; effect.waits && !r.Plain {
+		f.Name = "failed " + f.Name
+		f.Failed = true
+		f.Ending = Forever
+		f.Recovered = Forever
+		return r.withReplicas(f, i)
+	}
+
+	effect := effects[i.Fault.Kind]
+	f.Tolerated = isSmallDelay(i.Fault)
+	// The checks can tell whether a majority is down only if the list always contains all nodes.
+	f.Down = effect.away && r.History.Nodes == len(r.Bed.Nodes())
+	if f.Recovered != Forever {
+		f.Recovered += Grace
+		if effect.waits && !r.Plain {
 			f.Recovered += r.RestartWait()
 		}
 	}
-	if i.Fault.Kind == testbed.PlannedFailover && i.Error == "" && !i.Active.IsZero() {
+
+	if i.Fault.Kind == testbed.PlannedFailover && !i.Active.IsZero() {
 		return r.planned(f)
 	}
 	return r.withReplicas(f, i)
+
 }
 
 // isSmallDelay reports whether a fault adds so little latency that every round still finishes well

@@ -26,7 +26,9 @@ type Helper struct {
 // StartHelper starts a helper, which inherits files as descriptors 3 and up.
 func (r *Run) StartHelper(task any, files ...*os.File) (*Helper, error) {
 	cmd := r.Worker()
-	cmd.SysProcAttr, cmd.ExtraFiles = &syscall.SysProcAttr{Setsid: true}, files
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	cmd.ExtraFiles = files
+
 	input, err1 := cmd.StdinPipe()
 	output, err2 := cmd.StdoutPipe()
 	err := errors.Join(err1, err2)
@@ -36,6 +38,7 @@ func (r *Run) StartHelper(task any, files ...*os.File) (*Helper, error) {
 	if err != nil {
 		return nil, fmt.Errorf("start a cleanup process: %w", err)
 	}
+
 	h := &Helper{Pipe: testbed.NewPipe(output, input), Cmd: cmd, Input: input}
 	_ = h.Send(task) // if the helper has died, the next read reports it
 	return h, nil

@@ -19,10 +19,14 @@ func (r *Report) Summary() string {
 // outageText returns "" unless there was an outage, or a fault on nodes that could have caused one.
 func (r *Report) outageText() string {
 	hitsNodes := func(f history.Fault) bool { return f.Nodes != nil }
-	if r.LongestOutage == 0 && (r.History == nil || !slices.ContainsFunc(r.History.Faults, hitsNodes)) {
+	hadNodeFaults := r.History != nil && slices.ContainsFunc(r.History.Faults, hitsNodes)
+	if r.LongestOutage == 0 && !hadNodeFaults {
 		return ""
 	}
-	switch outage, single := r.LongestOutage.Round(100*time.Millisecond), len(r.addrs) == 1; {
+
+	outage := r.LongestOutage.Round(100 * time.Millisecond)
+	single := len(r.addrs) == 1
+	switch {
 	case single && r.LongestOutage > 0:
 		return fmt.Sprintf(" The longest outage (time in which Redis granted no locks) was %v.", outage)
 	case single:

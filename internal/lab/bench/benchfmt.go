@@ -39,12 +39,14 @@ func benchfmt(rows ...*Result) string {
 // benchmarkName identifies a run by its flags. Benchstat compares only runs with the same name and header,
 // so neither contains what may change from one day to the next, such as addresses and the Redis version.
 func (r *Result) benchmarkName() string {
-	name, l := "BenchmarkLock", r.Load
+	name := "BenchmarkLock"
+	l := r.Load
 	add := func(applies bool, key string, value any) {
 		if applies {
 			name += "/" + key + "=" + strings.NewReplacer(" ", "", "/", "_").Replace(fmt.Sprint(value))
 		}
 	}
+
 	add(r.Layout == testbed.Independent, "nodes", r.NodeCount)
 	add(r.Layout != testbed.Independent, "nodes", r.Layout)
 	add(r.Letter != "", "layout", r.Letter)

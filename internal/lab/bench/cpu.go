@@ -29,6 +29,7 @@ func parseCPUTimes(stat string, isUsable func(cpu int) bool) (times cpuTimes) {
 		if _, err := fmt.Sscanf(fields[0], "cpu%d", &cpu); err != nil || !isUsable(cpu) {
 			continue
 		}
+
 		for i := 1; i < firstGuest; i++ {
 			ticks, _ := strconv.ParseFloat(fields[i], 64)
 			times.total += ticks
@@ -61,20 +62,26 @@ func (r *Result) sharesMachine() bool {
 func warnIfSaturated(runs ...*Result) []string {
 	var worst *Result
 	for _, r := range runs {
-		if r.Locks > 0 && r.busy > saturatedAbove && (worst == nil || r.busy > worst.busy) {
+		isSaturated := r.Locks > 0 && r.busy > saturatedAbove
+		if isSaturated && (worst == nil || r.busy > worst.busy) {
 			worst = r
 		}
 	}
 	if worst == nil {
 		return nil
 	}
-	who, share, fix := "The clients", fmt.Sprintf("%.0f%%", 100*worst.busy), "an idle machine with more CPUs"
+
+	who := "The clients"
 	if worst.sharesMachine() {
 		who = "The clients and the nodes"
 	}
+
+	share := fmt.Sprintf("%.0f%%", 100*worst.busy)
 	if len(runs) > 1 {
 		share = "up to " + share
 	}
+
+	fix := "an idle machine with more CPUs"
 	switch l := worst.Load; {
 	case l.Rate > 0:
 		fix = "a lower --rate, or " + fix

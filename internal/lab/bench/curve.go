@@ -22,7 +22,8 @@ type Curve struct {
 // RunCurve measures each number of callers in order. If a step fails or ctx is canceled, it returns the
 // steps so far, or an error if there are none.
 func RunCurve(ctx context.Context, cfg Config, callers []int) (*Curve, error) {
-	c, progress := &Curve{}, newProgress(len(callers), cfg.Load)
+	c := &Curve{}
+	progress := newProgress(len(callers), cfg.Load)
 	for i, workers := range callers {
 		cfg.Workers = workers
 		cfg.Notify(progress.event(i, report.Count(workers, "caller")))
@@ -36,6 +37,7 @@ func RunCurve(ctx context.Context, cfg Config, callers []int) (*Curve, error) {
 			break
 		}
 	}
+
 	if len(c.Steps) == 0 {
 		return nil, c.failed
 	}
@@ -67,6 +69,7 @@ func (c *Curve) Page() *report.Page {
 	lost := c.chart(countAxis, []string{"lost leases"}, func(r *Result) []float64 {
 		return []float64{float64(r.Others.Lost)}
 	})
+
 	first, last := c.Steps[0], c.Steps[len(c.Steps)-1]
 	peak := slices.MaxFunc(c.Steps, func(a, b *Result) int { return cmp.Compare(a.PerSecond, b.PerSecond) })
 	page := &report.Page{
@@ -80,6 +83,7 @@ func (c *Curve) Page() *report.Page {
 		},
 		Footer: slices.Concat(c.notes(), first.describeLoad("up to "+last.callers()), first.describeServers(first.describeNodes())),
 	}
+
 	if last != peak {
 		page.Headline = append(page.Headline, fmt.Sprintf("With %s: %s", last.callers(), last.headline()))
 	}

@@ -54,6 +54,7 @@ func (k Keys) Parse() (kind string, n int, err error) {
 	if k == "distinct" || k == "one" {
 		return string(k), 1, nil
 	}
+
 	kind, number, _ := strings.Cut(string(k), ":")
 	var limit int
 	switch kind {
@@ -68,6 +69,7 @@ func (k Keys) Parse() (kind string, n int, err error) {
 		number = string(k)
 		limit = 1_000_000
 	}
+
 	n, err = strconv.Atoi(number)
 	if err != nil || n < 1 || n > limit {
 		return "", 0, errors.New("want distinct, one, a number of keys (up to 1000000), sets:N (up to 64), slots:N (up to 1000) or readers:N (a percentage from 1 to 100)")
@@ -98,6 +100,7 @@ func (k Keys) newLock(locker *redlock.Locker, prefix string, worker int) load.Lo
 	random := rand.New(rand.NewPCG(uint64(worker), 0))
 	key := func(number int) string { return prefix + strconv.Itoa(number) }
 	semaphore := locker.Semaphore(prefix+"semaphore", n)
+
 	return func(ctx context.Context) (load.Lease, error) {
 		switch kind {
 		case "distinct":

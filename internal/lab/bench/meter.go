@@ -55,6 +55,7 @@ func (m *meter) record(c load.Cycle) {
 	if c.Abandoned { // last counts it as still waiting
 		return
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch now := time.Now(); {
@@ -131,7 +132,27 @@ func (m *meter) next() *Result {
 
 // last returns the final interval, including the totals that are known only at the end.
 func (m *meter) last(workers *load.Generator) *Result {
+	waited, unfinished := m.stop(workers)
+
+	r := m.next()
+	r.PerWorker = m.workers[:max(1, workers.Workers())]
+	r.Waited = waited
+	r.Unfinished = unfinished
+	r.OutOfWorkers = workers.Exhausted()
+	for _, lease := range m.leases {
+		if lease.Err() != nil {
+			r.Others.Lost++
+		}
+	}
+	return r
+}
+
+// stop ends the measurement. It returns the waiting times of the locks that are still due, and how many of
+// them count as unfinished.
+func (m *meter) stop(workers *load.Generator) (Latency, int64) {
 	m.mu.Lock() // Workers block in record, so they cannot work off the backlog while it is counted.
+	defer m.mu.Unlock()
+
 	for _, waited := range workers.Waiting() {
 		m.recordWait(waited, 1)
 	}
@@ -141,17 +162,10 @@ func (m *meter) last(workers *load.Generator) *Result {
 			m.now.Late += count
 		}
 	})
-	waited, unfinished := m.waited, m.unfinished
-	m.begin, m.end, m.waited = time.Time{}, time.Time{}, Latency{} // Nothing counts from now on.
-	m.mu.Unlock()
 
-	r := m.next()
-	r.PerWorker, r.Waited, r.Unfinished = m.workers[:max(1, workers.Workers())], waited, unfinished
-	r.OutOfWorkers = workers.Exhausted()
-	for _, lease := range m.leases {
-		if lease.Err() != nil {
-			r.Others.Lost++
-		}
-	}
-	return r
+	// Nothing counts from now on.
+	waited := m.waited
+	m.waited = Latency{}
+	m.begin, m.end = time.Time{}, time.Time{}
+	return waited, m.unfinished
 }

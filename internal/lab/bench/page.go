@@ -51,6 +51,7 @@ func (r *Result) Page() *report.Page {
 		Warnings: slices.Concat(warnIfPartial(r.Interrupted), r.repeatedWarnings(), warnIfSaturated(r)),
 		Footer:   slices.Concat(r.notes(), r.describeLoad(r.describeWorkers()), r.describeServers(r.describeNodes())),
 	}
+
 	if r.lockedThroughFaults() {
 		page.Headline = append(page.Headline, "Locking continued during "+r.faultNames()+".")
 	} else {
@@ -67,6 +68,7 @@ func (r *Result) headline() string {
 	if r.Locks == 0 {
 		return "No lock succeeded."
 	}
+
 	rate := report.Grouped(r.PerSecond)
 	if r.PerSecond < 10 {
 		rate = fmt.Sprintf("%.2g", r.PerSecond)
@@ -81,10 +83,14 @@ func (r *Result) headline() string {
 // lockedThroughFaults reports whether the run had faults, and shows that none of them stopped the locking:
 // every interval had locks, and no call took even half as long as a fault.
 func (r *Result) lockedThroughFaults() bool {
+	if r.Faults == nil || len(r.warnings()) > 0 {
+		return false
+	}
+
 	slowest := max(r.Lock.at(100), r.Unlock.at(100))
 	mayHaveBlocked := func(f testbed.Injection) bool { return 2*slowest >= milliseconds(f.Over.Sub(f.Started)) }
 	isIdle := func(p Point) bool { return p.PerSecond == 0 }
-	return r.Faults != nil && len(r.warnings()) == 0 && !slices.ContainsFunc(r.Faults, mayHaveBlocked) && !slices.ContainsFunc(r.Series, isIdle)
+	return !slices.ContainsFunc(r.Faults, mayHaveBlocked) && !slices.ContainsFunc(r.Series, isIdle)
 }
 
 func (r *Result) charts() []report.Block {
@@ -92,12 +98,16 @@ func (r *Result) charts() []report.Block {
 	if len(r.Faults)+len(r.RestartWaits)+len(r.warnings()) > 0 {
 		blocks = append(blocks, report.Block{Heading: "Throughput over time", Chart: r.throughputChart()})
 	}
-	blocks = append(blocks, report.Block{Heading: "Lock latency over time", Chart: r.latencyChart()}, report.Block{
-		Heading: "Latency by percentile",
-		Text:    percentileText,
-		Chart:   percentileChart([]report.Line{r.Lock.percentiles("lock"), r.Unlock.percentiles("unlock")}),
-	}, report.Block{Heading: "Latency", Table: r.latencyTable()})
-	if hasDoubled := func(p Point) bool { return p.Memory > 2*r.Series[0].Memory }; slices.ContainsFunc(r.Series, hasDoubled) {
+
+	percentiles := percentileChart([]report.Line{r.Lock.percentiles("lock"), r.Unlock.percentiles("unlock")})
+	blocks = append(blocks,
+		report.Block{Heading: "Lock latency over time", Chart: r.latencyChart()},
+		report.Block{Heading: "Latency by percentile", Text: percentileText, Chart: percentiles},
+		report.Block{Heading: "Latency", Table: r.latencyTable()},
+	)
+
+	hasDoubled := func(p Point) bool { return p.Memory > 2*r.Series[0].Memory }
+	if slices.ContainsFunc(r.Series, hasDoubled) {
 		blocks = append(blocks, report.Block{Heading: "Total memory of the client processes", Chart: r.memoryChart()})
 	}
 	return blocks
@@ -129,6 +139,7 @@ func (r *Result) describeLoad(workers string) []string {
 	if l.Rate > 0 {
 		pace = fmt.Sprintf("at a target rate of %s locks/s", strconv.FormatFloat(l.Rate, 'f', -1, 64))
 	}
+
 	locks := fmt.Sprintf("Locks: %s; TTL %v", l.Keys.describe(), l.TTL)
 	if l.Hold > 0 {
 		locks += fmt.Sprintf("; held for %v", l.Hold)
@@ -160,6 +171,7 @@ func (r *Result) serverDetails() string {
 	if r.Kind == testbed.Embedded {
 		return "slower than real Redis; no persistence"
 	}
+
 	details := "appendfsync " + r.Appendfsync
 	if r.Appendfsync == "off" {
 		details = "appendonly no"
@@ -272,6 +284,7 @@ func (r *Result) chart(y report.Axis, names []string, values func(Point) []float
 		Y:     y,
 		Lines: colored(report.Lines(r.Series, func(p Point) float64 { return p.At }, names, values)),
 	}
+
 	for _, f := range r.Faults {
 		c.Bands = append(c.Bands, report.Band{
 			Name: fmt.Sprintf("%s:%s", f.Fault.Kind, f.Fault.Target),
@@ -292,6 +305,7 @@ func (r *Result) secondsAt(t time.Time) float64 { return t.Sub(r.Started).Second
 func (r *Result) notes() []string {
 	var notes []string
 	note := func(format string, args ...any) { notes = append(notes, fmt.Sprintf(format, args...)) }
+
 	if r.Locks > 0 {
 		note("Clients used %s of CPU time per lock, and %s MB of memory at the end.", short(r.CPU/1000), report.Grouped(int64(r.Memory>>20)))
 	}
@@ -307,6 +321,7 @@ func (r *Result) notes() []string {
 			note("Each worker acquired between %s and %s locks.", report.Grouped(r.Fewest), report.Grouped(r.Most))
 		}
 	}
+
 	notes = append(notes, noteIfFewLocks(r)...)
 	if r.Load.OnDemand {
 		note("Bench used %s, and allows %s per process.", report.Count(r.WorkersUsed, "worker"), report.Grouped(r.Load.Workers))

@@ -30,6 +30,7 @@ func (r *run) markDurable(ctx context.Context) error {
 	if r.Plain {
 		return nil // The nodes store no settings in this mode.
 	}
+
 	d, err := inspect.Open(r.nodes.Addrs(), redlock.Config{TTL: r.TTL, MaxTTL: r.MaxTTL})
 	if err != nil {
 		return err

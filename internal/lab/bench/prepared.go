@@ -25,14 +25,17 @@ func (r *run) checkPrepared(ctx context.Context) error {
 	if len(r.Existing) == 0 || r.Plain {
 		return nil
 	}
+
 	d, err := inspect.Open(r.Existing, redlock.Config{TTL: r.TTL, MaxTTL: r.MaxTTL, Deployment: r.Deployment})
 	if err != nil {
 		return err
 	}
 	defer d.Close()
+
 	var empty []string
 	unprepared := testbed.Patiently(ctx, func(ctx context.Context) error {
-		nodes, prepared := d.Peek(ctx).Nodes, 0
+		nodes := d.Peek(ctx).Nodes
+		prepared := 0
 		empty = nil
 		for _, n := range nodes {
 			if n.IsNew() {
@@ -59,7 +62,8 @@ func (r *run) withPlainAdvice(health redlock.Health, err error) error {
 		code := nodeerr.CodeOf(n.Err)
 		return code == nodeerr.Forbidden || (code == nodeerr.Other && nodeerr.IsServerError(n.Err))
 	}
-	if err == nil || len(r.Existing) == 0 || r.Plain || !slices.ContainsFunc(health.Nodes, rejects) {
+	isFencedOnOwnNodes := len(r.Existing) > 0 && !r.Plain
+	if err == nil || !isFencedOnOwnNodes || !slices.ContainsFunc(health.Nodes, rejects) {
 		return err
 	}
 	return fmt.Errorf("%w; or %s", err, plainAdvice)

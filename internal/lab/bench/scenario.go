@@ -61,6 +61,7 @@ func (r *run) addDistance() error {
 		if rtt == 0 {
 			continue
 		}
+
 		proxy, err := delay.Start(r.route.Addrs[i], rtt)
 		if err != nil {
 			return fmt.Errorf("simulate the round-trip time of node %d: %w", i+1, err)
@@ -84,7 +85,9 @@ func (r *run) killNodes(ctx context.Context) error {
 		r.result.LostZone = worstZone(r.Zones, r.RTT)
 	}
 	for i, node := range r.nodes.Nodes() {
-		if (r.Scenario == Dead && i == 0) || (r.Scenario == ZoneLost && r.Zones[i] == r.result.LostZone) {
+		isDead := r.Scenario == Dead && i == 0
+		isInLostZone := r.Scenario == ZoneLost && r.Zones[i] == r.result.LostZone
+		if isDead || isInLostZone {
 			if err := node.Kill(ctx); err != nil {
 				return err
 			}

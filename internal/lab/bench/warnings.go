@@ -30,6 +30,7 @@ func (r *Result) warnings() []string {
 	if r.majorityKilled() {
 		return nil // Getting no lock is the expected result.
 	}
+
 	all := []string{r.describeStall(), cmp.Or(r.describeBusyKeys(), r.describeLateness()), r.describeShortfall()}
 	if r.Others.Lost > 0 {
 		all = append(all, fmt.Sprintf("Lost %d of %d long-lived leases.", r.Others.Lost, r.Others.Leases))
@@ -51,11 +52,13 @@ func (r *Result) warnings() []string {
 func (r *Result) describeStall() string {
 	var current, longest time.Duration
 	for _, p := range r.Series {
-		if current += r.Load.interval(); p.PerSecond > 0 {
+		current += r.Load.interval()
+		if p.PerSecond > 0 {
 			current = 0
 		}
 		longest = max(longest, current)
 	}
+
 	usual := r.Load.Hold.Seconds() + 2*r.roundTripSeconds()
 	if r.Load.Rate > 0 {
 		usual = max(usual, 1/r.Load.Rate)
@@ -94,13 +97,18 @@ func (r *Result) describeLateness() string {
 	if r.lateShare() <= 0.01 || r.Locks == 0 {
 		return ""
 	}
-	cause, fix := "it was short of CPU time", "Lower --rate, or use an idle machine."
-	if r.OutOfWorkers {
-		cause, fix = "it ran out of workers", "Raise or omit --workers."
-		if r.Load.OnDemand {
-			cause = "it reached its limit of " + report.Count(r.Load.Workers, "worker")
-			fix = "Lower --rate or, if the nodes and keys can sustain it, raise --processes or --workers."
-		}
+
+	var cause, fix string
+	switch {
+	case !r.OutOfWorkers:
+		cause = "it was short of CPU time"
+		fix = "Lower --rate, or use an idle machine."
+	case r.Load.OnDemand:
+		cause = "it reached its limit of " + report.Count(r.Load.Workers, "worker")
+		fix = "Lower --rate or, if the nodes and keys can sustain it, raise --processes or --workers."
+	default:
+		cause = "it ran out of workers"
+		fix = "Raise or omit --workers."
 	}
 	return fmt.Sprintf("Bench started %.0f%% of the locks late because %s, and their latency includes that delay. %s", 100*r.lateShare(), cause, fix)
 }
@@ -144,14 +152,18 @@ func (r *Result) describeTimeouts() string {
 // repeatedWarnings returns the warnings of the runs that r stands for. To keep the list short, it quotes
 // only the run with the most, and says how many runs had any.
 func (r *Result) repeatedWarnings() []string {
-	worst, affected := r.warnings(), 0
+	worst := r.warnings()
+	affected := 0
 	for _, run := range r.runs() {
 		own := run.warnings()
 		if len(own) > len(worst) {
 			worst = own
 		}
-		affected += min(1, len(own))
+		if len(own) > 0 {
+			affected++
+		}
 	}
+
 	if 0 < affected && affected < len(r.runs()) {
 		worst[0] += fmt.Sprintf(" (%d of %d runs had warnings.)", affected, len(r.runs()))
 	}
@@ -162,8 +174,9 @@ func (r *Result) repeatedWarnings() []string {
 // Rows without locks come first. Advice, which follows a warning's first sentence, is given only once.
 func warningsOfRows(rows []*Result, name func(*Result) string) []string {
 	rows = slices.SortedStableFunc(slices.Values(rows), func(a, b *Result) int { return cmp.Compare(min(1, a.Locks), min(1, b.Locks)) })
+
 	var texts []string
-	names, isGiven := map[string][]string{}, map[string]bool{}
+	names := map[string][]string{} // by warning
 	for _, r := range rows {
 		for _, text := range r.repeatedWarnings() {
 			if names[text] == nil {
@@ -172,6 +185,8 @@ func warningsOfRows(rows []*Result, name func(*Result) string) []string {
 			names[text] = append(names[text], name(r))
 		}
 	}
+
+	isGiven := map[string]bool{} // by advice
 	for i, text := range texts {
 		if finding, advice, ok := strings.Cut(text, ". "); ok && isGiven[advice] {
 			texts[i] = finding + "."

@@ -36,25 +36,24 @@ func Work(pipe *testbed.Pipe) error {
 	sleeper := delay.NewSleeper()
 	defer sleeper.Close()
 	t.sleepUntil = sleeper.Until
+
 	m := newMeter(t.Load)
 	locker, err := t.locker(m.observer())
 	if err != nil {
 		return err
 	}
 	defer locker.Close()
+
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
-	// Lock would wait for nodes that refuse the connections of this process.
-	if _, err := check(ctx, locker); err != nil {
+	if err := t.connect(ctx, locker); err != nil {
 		return err
 	}
-	// On distant nodes, connecting and loading the scripts can take longer than the warm-up.
-	if lease, err := locker.TryLock(ctx, fmt.Sprintf("%sconnect/%d", t.Prefix, t.Process)); err == nil {
-		_ = lease.Unlock(ctx) // The measurement reports any errors.
-	}
-	if m.leases, err = t.hold(ctx, locker); err != nil {
+	m.leases, err = t.hold(ctx, locker)
+	if err != nil {
 		return err
 	}
+
 	var start time.Time
 	if err := errors.Join(pipe.Send("ready"), pipe.Receive(&start)); err != nil {
 		return err
@@ -66,6 +65,7 @@ func Work(pipe *testbed.Pipe) error {
 			stop()
 		}
 	}()
+
 	err = t.run(ctx, locker, m, start, func(r *Result) error {
 		var message bytes.Buffer // gob preserves the histograms, which JSON reduces to percentiles
 		_ = gob.NewEncoder(&message).Encode(r)
@@ -73,6 +73,19 @@ func Work(pipe *testbed.Pipe) error {
 	})
 	<-faultsOver // so that Close reaches all nodes
 	return err
+}
+
+// connect opens the connections and loads the scripts, which on distant nodes can outlast the warm-up.
+func (t *task) connect(ctx context.Context, locker *redlock.Locker) error {
+	// Lock would wait for nodes that refuse the connections of this process.
+	if _, err := check(ctx, locker); err != nil {
+		return err
+	}
+
+	if lease, err := locker.TryLock(ctx, fmt.Sprintf("%sconnect/%d", t.Prefix, t.Process)); err == nil {
+		_ = lease.Unlock(ctx) // The measurement reports any errors.
+	}
+	return nil
 }
 
 func (t *task) locker(o *redlock.Observer) (*redlock.Locker, error) {
@@ -111,9 +124,11 @@ func (t *task) run(ctx context.Context, locker *redlock.Locker, m *meter, start 
 	begin := start.Add(t.warmup())
 	end := begin.Add(t.Duration)
 	m.measure(begin, end)
+
 	workers := load.New(ctx, t.spec(locker, m))
 	workers.Schedule(start, end)
 	defer workers.Stop()
+
 	timing.Sleep(ctx, time.Until(begin))
 	m.cpu = load.ProcessorTime()
 	for over := t.interval(); over < t.Duration && ctx.Err() == nil; over += t.interval() {
@@ -122,6 +137,7 @@ func (t *task) run(ctx context.Context, locker *redlock.Locker, m *meter, start 
 			return err
 		}
 	}
+
 	timing.Sleep(ctx, time.Until(end))
 	// Send before stopping the workers, which can take longer than the run if many calls are in flight.
 	return send(m.last(workers))

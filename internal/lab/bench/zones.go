@@ -30,25 +30,41 @@ func ParseZones(list string, earlier []Setup) (Setup, error) {
 			known[zone] = s.RTT[i]
 		}
 	}
+
 	var s Setup
 	for entry := range strings.SplitSeq(list, ",") {
-		zone, text, hasTime := strings.Cut(strings.TrimSpace(entry), "=")
-		rtt, isKnown := known[zone]
-		if err := checkZoneName(zone); err != nil {
+		zone, rtt, err := parseZone(entry, known)
+		if err != nil {
 			return Setup{}, err
 		}
-		if hasTime {
-			var err error
-			if rtt, err = time.ParseDuration(text); err != nil {
-				return Setup{}, fmt.Errorf("%q is not a round-trip time such as 12ms", text)
-			}
-		} else if !isKnown {
-			return Setup{}, fmt.Errorf("the zone %q has no round-trip time yet: write ZONE=TIME, as in east=12ms", zone)
-		}
 		known[zone] = rtt
-		s.Nodes, s.Zones, s.RTT = s.Nodes+1, append(s.Zones, zone), append(s.RTT, rtt)
+		s.Nodes++
+		s.Zones = append(s.Zones, zone)
+		s.RTT = append(s.RTT, rtt)
 	}
 	return s, nil
+}
+
+// parseZone parses ZONE=RTT, or a ZONE whose round-trip time is known.
+func parseZone(entry string, known map[string]time.Duration) (string, time.Duration, error) {
+	zone, text, hasTime := strings.Cut(strings.TrimSpace(entry), "=")
+	if err := checkZoneName(zone); err != nil {
+		return "", 0, err
+	}
+
+	if !hasTime {
+		rtt, isKnown := known[zone]
+		if !isKnown {
+			return "", 0, fmt.Errorf("the zone %q has no round-trip time yet: write ZONE=TIME, as in east=12ms", zone)
+		}
+		return zone, rtt, nil
+	}
+
+	rtt, err := time.ParseDuration(text)
+	if err != nil {
+		return "", 0, fmt.Errorf("%q is not a round-trip time such as 12ms", text)
+	}
+	return zone, rtt, nil
 }
 
 func checkZoneName(zone string) error {
@@ -76,12 +92,15 @@ func worstZone(zones []string, rtt []time.Duration) (worst string) {
 			}
 		}
 		slices.Sort(left)
+
 		wait := time.Duration(math.MaxInt64)
 		if quorum := len(zones)/2 + 1; len(left) >= quorum {
 			wait = left[quorum-1]
 		}
 		if wait > worstWait || (wait == worstWait && len(left) < fewestLeft) {
-			worst, worstWait, fewestLeft = lost, wait, len(left)
+			worst = lost
+			worstWait = wait
+			fewestLeft = len(left)
 		}
 	}
 	return worst

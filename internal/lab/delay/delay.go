@@ -40,11 +40,13 @@ func Start(server string, roundTrip time.Duration) (*Proxy, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	context.AfterFunc(ctx, func() { _ = listener.Close() })
 	p := &Proxy{addr: listener.Addr().String(), inFlight: make(chan packet, 4096), cancel: cancel}
 	p.running.Go(func() { p.deliver(ctx) })
 	p.running.Go(func() { p.accept(ctx, listener, server) })
+
 	overhead, err := p.RoundTrip()
 	if err != nil {
 		p.Close()
@@ -72,6 +74,7 @@ func (p *Proxy) RoundTrip() (time.Duration, error) {
 		return 0, err
 	}
 	defer conn.Close()
+
 	reply := make([]byte, len(pong))
 	var times []time.Duration
 	for range pings {
@@ -88,6 +91,7 @@ func (p *Proxy) RoundTrip() (time.Duration, error) {
 			return 0, fmt.Errorf("unexpected reply %q to PING", reply)
 		}
 	}
+
 	slices.Sort(times)
 	return times[pings/2], nil
 }
@@ -110,7 +114,12 @@ func (p *Proxy) accept(ctx context.Context, listener net.Listener, addr string) 
 
 // relay returns when both connections have been closed.
 func (p *Proxy) relay(ctx context.Context, client, server net.Conn) {
-	defer context.AfterFunc(ctx, func() { _, _ = client.Close(), server.Close() })()
+	stop := context.AfterFunc(ctx, func() {
+		_ = client.Close()
+		_ = server.Close()
+	})
+	defer stop()
+
 	var replies sync.WaitGroup
 	replies.Go(func() { p.read(ctx, server, client) })
 	p.read(ctx, client, server)

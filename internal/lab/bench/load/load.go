@@ -101,12 +101,14 @@ func New(ctx context.Context, spec Spec) *Generator {
 		waiting:   make([]atomic.Int64, spec.Workers),
 		scheduled: make(chan struct{}),
 	}
+
 	// Don't use a deadline, because some clients would shorten their TTL to fit it.
 	ctx, g.cancel = context.WithCancel(ctx)
 	if spec.Due != nil {
 		g.startOpenLoop(ctx)
 		return g
 	}
+
 	g.size.Store(int64(spec.Workers))
 	for worker := range spec.Workers {
 		lock := spec.NewLock(worker)
@@ -165,6 +167,7 @@ func (g *Generator) cycle(ctx context.Context, worker int, lock Lock, due time.T
 	late := time.Since(due)
 	lease, err := lock(ctx)
 	now := time.Now()
+
 	c := Cycle{Worker: worker, Due: due, Ended: now, Lock: now.Sub(due), Late: late, Err: err}
 	c.Abandoned = err != nil && ctx.Err() != nil
 	if !c.Abandoned { // otherwise Waiting keeps counting the call
@@ -173,12 +176,14 @@ func (g *Generator) cycle(ctx context.Context, worker int, lock Lock, due time.T
 	if err != nil {
 		return c
 	}
+
 	c.Locked = true
 	if g.spec.HoldUntil != nil {
 		g.spec.HoldUntil(now.Add(g.spec.Hold))
 	} else if g.spec.Hold > 0 {
 		g.spec.SleepUntil(ctx, now.Add(g.spec.Hold))
 	}
+
 	unlocking := time.Now()
 	c.Err = lease.Unlock(ctx)
 	c.Ended = time.Now()

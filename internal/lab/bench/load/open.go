@@ -18,10 +18,12 @@ func (g *Generator) Backlog(add func(waited time.Duration, cycles int64)) {
 	if g.spec.Due == nil {
 		return
 	}
+
 	now := time.Since(g.begin)
 	first := g.skipWarmup(int(g.started.Load()))
 	count := g.firstDue(first, min(now+1, g.end.Sub(g.begin))) - first
-	for done, group := 0, 1+count/200; done < count; done += group {
+	group := 1 + count/200
+	for done := 0; done < count; done += group {
 		size := min(group, count-done)
 		add(now-g.spec.Due(first+done+size/2), int64(size))
 	}
@@ -31,9 +33,11 @@ func (g *Generator) startOpenLoop(ctx context.Context) {
 	for !g.spec.OnDemand && g.Workers() < g.spec.Workers {
 		g.addWorker(ctx, time.Time{})
 	}
+
 	g.workers.Go(func() {
 		defer close(g.due)
 		<-g.scheduled
+
 		warmup, cancel := context.WithDeadline(ctx, g.begin.Add(g.spec.Warmup))
 		defer cancel()
 		g.dispatch(ctx, warmup, 0)
@@ -69,6 +73,7 @@ func (g *Generator) assign(ctx, phase context.Context, due time.Time) bool {
 		g.addWorker(ctx, due)
 		return true
 	}
+
 	g.exhausted.Store(true)
 	select {
 	case g.due <- due:

@@ -21,6 +21,7 @@ func (p *Picture) Write(w io.Writer) error {
 	if p.Narrow {
 		s.width = narrow.width
 	}
+
 	s.paragraph("heading", 18, p.Title)
 	for _, b := range p.Blocks {
 		d := b.Chart.draw(canvas{width: s.width})
@@ -31,6 +32,7 @@ func (p *Picture) Write(w io.Writer) error {
 		fmt.Fprintf(&s, `<g transform="translate(0 %d)">%s</g>`, s.y+6, d)
 		s.y += 6 + d.height
 	}
+
 	const margin = 16
 	_, err := fmt.Fprintf(w, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %[1]d %[2]d" width="%[1]d" height="%[2]d" role="img" aria-label="%[3]s">`+
 		`<style>%[4]s</style><rect class="ground" width="%[1]d" height="%[2]d"/><g transform="translate(%[5]d %[5]d)">%[6]s</g></svg>`+"\n",
@@ -54,6 +56,7 @@ func (s *sheet) paragraph(class string, size int, text string) {
 			lines = append(lines, word)
 		}
 	}
+
 	for _, line := range lines {
 		s.y += size * 4 / 3
 		fmt.Fprintf(s, `<text class="%s" y="%d" font-size="%d">%s</text>`, class, s.y-size/3, size, html.EscapeString(line))
@@ -66,7 +69,8 @@ func (s *sheet) legend(keys []key) {
 	for _, k := range keys {
 		width := swatch + widthOf(k.Name, size)
 		if x+width > s.width {
-			x, s.y = 0, s.y+20
+			x = 0
+			s.y += 20
 		}
 		fmt.Fprintf(s, `<rect class="%s" x="%d" y="%d" width="11" height="11"/><text x="%d" y="%d">%s</text>`,
 			k.Class, x, s.y-10, x+swatch, s.y, html.EscapeString(k.Name))

@@ -89,25 +89,35 @@ func (c *conn) relayRequests() {
 	defer close(c.done)
 	defer c.inner.Close()
 	defer c.flush()
+
 	commands := newDecoder(flushingReader{c.socket, c.flush})
-	for follows := true; follows; {
-		var args []string
-		var raw []byte
-		// The servers' own traffic, such as a cluster's bus, passes through the proxies too.
-		if first, err := commands.in.Peek(1); err == nil && first[0] == '*' {
-			if command, err := commands.next(); err == nil {
-				args = command.strings()
-			}
-			raw = commands.raw.Bytes()
-		}
-		var admitted bool
-		if follows, admitted = c.forward(args, raw); !admitted {
+	for {
+		follows, admitted := c.forward(nextCommand(commands))
+		if !admitted {
 			return
 		}
+		if !follows {
+			break
+		}
 	}
+
+	// The tap cannot follow the rest, so it passes through unchanged.
 	if c.flush() == nil {
 		_, _ = io.Copy(c.inner, commands.in)
 	}
+}
+
+// nextCommand returns the next command, and the bytes that it consumed. args is nil if they are not a command.
+func nextCommand(commands *decoder) (args []string, raw []byte) {
+	// The servers' own traffic, such as a cluster's bus, passes through the proxies too.
+	if first, err := commands.in.Peek(1); err != nil || first[0] != '*' {
+		return nil, nil
+	}
+
+	if command, err := commands.next(); err == nil {
+		args = command.strings()
+	}
+	return args, commands.raw.Bytes()
 }
 
 // forward writes a command with what the tap adds to it. args is empty if raw is not a command. It reports
@@ -115,17 +125,24 @@ func (c *conn) relayRequests() {
 func (c *conn) forward(args []string, raw []byte) (follows, admitted bool) {
 	c.writing.Lock()
 	defer c.writing.Unlock()
-	next, probes := exchange{last: true}, [][]string(nil)
+
+	next := exchange{last: true}
+	var probes [][]string
 	if len(args) > 0 {
-		if next, probes, admitted = c.inspect(args); !admitted {
+		next, probes, admitted = c.inspect(args)
+		if !admitted {
 			return false, false
 		}
 	}
-	if isScript := next.name == "EVAL" || next.name == "EVALSHA"; isScript && len(args) > 2 && c.transaction == nil {
-		if next.stale = c.intercept(args[2:]); next.stale != nil {
+
+	isScript := next.name == "EVAL" || next.name == "EVALSHA"
+	if isScript && len(args) > 2 && c.transaction == nil {
+		next.stale = c.intercept(args[2:])
+		if next.stale != nil {
 			c.writeHidden(next.stale.Before...)
 		}
 	}
+
 	c.expect(next)
 	_, _ = c.out.Write(raw) // an error is sticky, and fails the next read
 	for _, probe := range probes {
@@ -177,39 +194,57 @@ func (c *conn) relayExtra() {
 // inspect decides how to forward a command. It reports false if the client is cut off.
 func (c *conn) inspect(command []string) (next exchange, probes [][]string, admitted bool) {
 	name := strings.ToUpper(command[0])
-	r := parseRequest(name, command[1:], &c.tap.scripts)
+	args := command[1:]
+	next.name = name
+	next.hello3 = c.trackSession(name, args)
+
+	r := c.trackTransaction(name, parseRequest(name, args, &c.tap.scripts))
+	if r != nil && c.tap.concernsLock(r) {
+		probes = r.probes()
+		next.request = r
+		next.probes = len(probes)
+	}
+
+	if changesSubscriptions(name) && c.resp3.Load() && c.transaction == nil {
+		next.confirmations = max(1, len(args))
+
+	} else {
+		next.last = endsReplies(name, args)
+	}
+	return next, probes, c.tap.admit(c, command, next)
+}
+
+// trackSession follows the connection's database and protocol. It reports whether the command asks for RESP3.
+func (c *conn) trackSession(name string, args []string) (hello3 bool) {
+	switch {
+	case name == "RESET":
+		c.database = ""
+		c.resp3.Store(false)
+	case name == "SELECT" && len(args) > 0:
+		c.database = strings.TrimLeft(args[0], "0")
+	case name == "HELLO" && len(args) > 0:
+		hello3 = args[0] == "3"
+		c.resp3.Store(hello3)
+	}
+	return hello3
+}
+
+// trackTransaction collects the requests between MULTI and EXEC. Given a command's own request, it returns
+// the one that the server executes now. Either may be nil.
+func (c *conn) trackTransaction(name string, r *request) *request {
 	switch {
 	case name == "MULTI":
 		c.transaction = new(request)
-	case name == "DISCARD":
+	case name == "DISCARD" || name == "RESET":
 		c.transaction = nil
-	case name == "RESET":
-		c.transaction, c.database = nil, ""
-		c.resp3.Store(false)
-	case name == "SELECT" && len(command) > 1:
-		c.database = strings.TrimLeft(command[1], "0")
-	case name == "HELLO" && len(command) > 1:
-		next.hello3 = command[1] == "3"
-		c.resp3.Store(next.hello3)
 	case name == "EXEC" && c.transaction != nil:
-		r, c.transaction = c.transaction.withLockKeys(), nil
+		r = c.transaction.withLockKeys()
+		c.transaction = nil
 	case r != nil && c.transaction != nil: // a probe would become part of the transaction
 		c.transaction.include(r)
-		r = nil
+		return nil
 	}
-	if r != nil && !c.tap.concernsLock(r) {
-		r = nil
-	}
-	if r != nil {
-		probes = r.probes()
-	}
-	next.name, next.request, next.probes = name, r, len(probes)
-	if changesSubscriptions(name) && c.resp3.Load() && c.transaction == nil {
-		next.confirmations = max(1, len(command)-1)
-	} else {
-		next.last = endsReplies(name, command[1:])
-	}
-	return next, probes, c.tap.admit(c, command, next)
+	return r
 }
 
 // endsReplies reports whether the server stops sending one reply per command after this one.
@@ -235,7 +270,8 @@ func (c *conn) oldest() (e exchange) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(c.pending) > 0 {
-		e, c.pending = c.pending[0], c.pending[1:]
+		e = c.pending[0]
+		c.pending = c.pending[1:]
 	}
 	return e
 }
@@ -248,7 +284,8 @@ func (c *conn) confirm(push value) {
 		return
 	}
 	if e := &c.pending[0]; e.confirmations > 0 && strings.EqualFold(push.items[0].text, e.name) {
-		if e.confirmations--; e.confirmations == 0 {
+		e.confirmations--
+		if e.confirmations == 0 {
 			c.pending = c.pending[1:]
 		}
 	}
@@ -260,6 +297,7 @@ func (c *conn) relayReplies() {
 	defer c.socket.Close()
 	out := bufio.NewWriterSize(c.socket, bufferSize)
 	defer out.Flush()
+
 	replies := newDecoder(flushingReader{c.inner, out.Flush})
 	for {
 		first, err := replies.in.Peek(1)
@@ -273,6 +311,7 @@ func (c *conn) relayReplies() {
 		if e.last {
 			break
 		}
+
 		reply, err := replies.next()
 		if errors.Is(err, errProtocol) {
 			_, _ = out.Write(replies.raw.Bytes())
@@ -282,6 +321,7 @@ func (c *conn) relayReplies() {
 			return
 		}
 	}
+
 	if out.Flush() == nil {
 		_, _ = io.Copy(c.socket, replies.in)
 	}
@@ -295,6 +335,7 @@ func (c *conn) deliver(e exchange, reply value, replies *decoder, out *bufio.Wri
 	if e.hello3 && reply.isError() {
 		c.resp3.Store(false)
 	}
+
 	if !e.hidden && e.stale == nil {
 		_, _ = out.Write(replies.raw.Bytes())
 	}
@@ -321,6 +362,7 @@ func (c *conn) readProbes(e exchange, reply value, replies *decoder, out *bufio.
 			results = append(results, result)
 		}
 	}
+
 	// Deliver the reply first, so that a hold never begins before its client can know about it.
 	err := out.Flush()
 	refused := e.request.setNX && reply.text != "OK" && reply.text != "1"

@@ -85,8 +85,10 @@ func (w wildcard) limit() int {
 func wildcardsOf(shape string) (all []wildcard) {
 	var starts, ends []int // offsets of the words
 	for _, word := range words.FindAllStringIndex(shape, 12) {
-		starts, ends = append(starts, word[0]), append(ends, word[1])
+		starts = append(starts, word[0])
+		ends = append(ends, word[1])
 	}
+
 	var deep []wildcard
 	for i, start := range starts {
 		for _, end := range ends[i:] {
@@ -96,6 +98,7 @@ func wildcardsOf(shape string) (all []wildcard) {
 		}
 		deep = append(deep, wildcard{prefix: shape[:start], deep: true})
 	}
+
 	slices.SortStableFunc(all, func(a, b wildcard) int { return len(b.prefix+b.suffix) - len(a.prefix+a.suffix) })
 	slices.Reverse(deep)
 	return append(append(all, deep...), wildcard{deep: true})
@@ -108,6 +111,7 @@ func Match(pattern, key string) bool {
 	if len(parts) == 1 || !ok {
 		return ok && rest == ""
 	}
+
 	for _, part := range parts[1 : len(parts)-1] {
 		if _, rest, ok = strings.Cut(rest, part); !ok {
 			return false

@@ -58,7 +58,8 @@ func newDecoder(r io.Reader) *decoder { return &decoder{in: bufio.NewReaderSize(
 
 // next reads one value. It returns errProtocol if the stream is malformed.
 func (d *decoder) next() (value, error) {
-	if d.raw.Reset(); d.raw.Cap() > 16*bufferSize {
+	d.raw.Reset()
+	if d.raw.Cap() > 16*bufferSize {
 		d.raw = bytes.Buffer{}
 	}
 	return d.read(0)
@@ -74,29 +75,33 @@ func (d *decoder) read(depth int) (v value, err error) {
 	if !terminated || len(line) == 0 || depth > maxDepth {
 		return v, errProtocol
 	}
+
 	v.kind = line[0]
 	switch v.kind {
-	case '+', '-', ':', ',', '#', '(', '_':
-		v.text, v.null = string(line[1:]), v.kind == '_'
+	case '+', '-', ':', ',', '#', '(', '_': // The line is the whole value.
+		v.text = string(line[1:])
+		v.null = v.kind == '_'
 		return v, nil
 	}
+
 	size, err := strconv.ParseInt(string(line[1:]), 10, 32)
 	if err != nil {
 		return v, errProtocol
 	}
 	v.null = size < 0
 	switch v.kind {
-	case '$', '!', '=':
+	case '$', '!', '=': // a string of size bytes
 		if !v.null {
 			v.text, err = d.readBulk(size)
 		}
 		return v, err
-	case '*', '~', '>':
-	case '%':
+	case '*', '~', '>': // an array, a set or a push
+	case '%': // a map of size pairs
 		size *= 2
 	default:
 		return v, errProtocol
 	}
+
 	for range size {
 		item, err := d.read(depth + 1)
 		if err != nil {
@@ -114,9 +119,10 @@ func (d *decoder) readBulk(size int64) (string, error) {
 		chunk, err := d.in.Peek(min(left, bufferSize))
 		d.raw.Write(chunk)
 		_, _ = d.in.Discard(len(chunk)) // cannot fail: the bytes are buffered
-		if left -= len(chunk); err != nil {
+		if err != nil {
 			return "", err
 		}
+		left -= len(chunk)
 	}
 	return string(d.raw.Bytes()[start : d.raw.Len()-2]), nil
 }

@@ -39,6 +39,7 @@ func (c *conn) intercept(args []string) *stale.Exchange {
 	if injector == nil {
 		return nil
 	}
+
 	r := splitScript(args)
 	r.library = true
 	c.tap.mu.Lock()

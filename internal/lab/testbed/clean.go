@@ -30,6 +30,7 @@ func ownedDir() (dir string, lock int, err error) {
 	if err != nil {
 		return "", 0, err
 	}
+
 	name := filepath.Join(dir, "lock")
 	// An os.File would be closed when it is garbage collected.
 	lock, err = syscall.Open(name+".new", syscall.O_CREAT|syscall.O_RDWR|syscall.O_CLOEXEC, 0o600)

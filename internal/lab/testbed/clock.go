@@ -71,11 +71,13 @@ func (c *Clock) Rate(rate float64) error { return c.change(func() { c.rate = rat
 func (c *Clock) change(do func()) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	now := time.Now().UnixNano()
 	c.shown += int64(float64(now-c.base) * c.rate)
 	c.base = now
 	do()
 	c.seq += 2
+
 	number := binary.NativeEndian.AppendUint64
 	values := number(nil, uint64(c.base))
 	values = number(values, uint64(c.shown))

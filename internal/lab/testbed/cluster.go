@@ -38,6 +38,7 @@ func (b builder) cluster(ctx context.Context) (shards []*shard, err error) {
 	if err := form(ctx, servers); err != nil {
 		return nil, err
 	}
+
 	for _, tag := range access.Tags {
 		s := &shard{name: tag.Name, manager: clusterSlot(tag.Slot), authorities: servers, candidates: servers}
 		for n := tag.Slot * clusterShards / clusterSlots; n < len(servers); n += clusterShards {
@@ -48,6 +49,7 @@ func (b builder) cluster(ctx context.Context) (shards []*shard, err error) {
 		}
 		shards = append(shards, s)
 	}
+
 	for i, s := range shards {
 		s.neighbor = shards[(i+1)%len(shards)]
 		if err := s.writeOnce(ctx); err != nil {
@@ -101,7 +103,8 @@ func form(ctx context.Context, servers []*Server) error {
 	for i, s := range servers {
 		errs = append(errs, s.Command(ctx, "CLUSTER", "SET-CONFIG-EPOCH", i+1).Err())
 		if i < clusterShards {
-			first, next := clusterSlots*i/clusterShards, clusterSlots*(i+1)/clusterShards
+			first := clusterSlots * i / clusterShards
+			next := clusterSlots * (i + 1) / clusterShards
 			errs = append(errs, s.Command(ctx, "CLUSTER", "ADDSLOTSRANGE", first, next-1).Err())
 		}
 		for _, earlier := range servers[:i] { // gossip alone takes seconds
@@ -125,7 +128,9 @@ func (slot clusterSlot) topology(ctx context.Context, authority *Server) (seen t
 		if i < 0 {
 			return fmt.Errorf("no master is known for slot %d", slot)
 		}
-		seen.master, seen.replicas = ranges[i].Nodes[0].Addr, len(ranges[i].Nodes)-1
+		seen.master = ranges[i].Nodes[0].Addr
+		seen.replicas = len(ranges[i].Nodes) - 1
+
 		info, err := client.ClusterInfo(ctx).Result()
 		seen.ready = field(info, "cluster_state") == "ok"
 		return err
@@ -138,8 +143,7 @@ func (clusterSlot) failOver(ctx context.Context, s *shard, master *Server) error
 }
 
 // moveSlot moves the slot of the shard's node to another shard's master, or back to its own, as
-// redis-cli --cluster reshard does. It pauses for a second after the first few keys, so that clients
-// encounter a slot that is split between two servers.
+// redis-cli --cluster reshard does.
 func (s *shard) moveSlot(ctx context.Context, home *shard) error {
 	slot := int(s.manager.(clusterSlot))
 	from, err := s.awaitMaster(ctx)
@@ -155,26 +159,39 @@ func (s *shard) moveSlot(ctx context.Context, home *shard) error {
 	if err := errors.Join(err1, err2); err != nil {
 		return err
 	}
+
 	if err := to.Command(ctx, "CLUSTER", "SETSLOT", slot, "IMPORTING", fromID).Err(); err != nil {
 		return err
 	}
 	if err := from.Command(ctx, "CLUSTER", "SETSLOT", slot, "MIGRATING", toID).Err(); err != nil {
 		return err
 	}
-	if _, err := migrate(ctx, slot, 3, from, to); err != nil {
+
+	if err := migrateAll(ctx, slot, from, to); err != nil {
 		return err
 	}
-	timing.Sleep(ctx, time.Second) // if ctx is done, the next command fails
-	for moved := 1; moved > 0; {
-		if moved, err = migrate(ctx, slot, 100, from, to); err != nil {
-			return err
-		}
-	}
+
 	// Update the new owner first. Otherwise the two could redirect clients to each other.
 	if err := to.Command(ctx, "CLUSTER", "SETSLOT", slot, "NODE", toID).Err(); err != nil {
 		return err
 	}
 	return from.Command(ctx, "CLUSTER", "SETSLOT", slot, "NODE", toID).Err()
+}
+
+// migrateAll moves a slot's keys. It pauses for a second after the first few, so that clients encounter a
+// slot that is split between two servers.
+func migrateAll(ctx context.Context, slot int, from, to *Server) error {
+	if _, err := migrate(ctx, slot, 3, from, to); err != nil {
+		return err
+	}
+	timing.Sleep(ctx, time.Second) // if ctx is done, the next command fails
+
+	for {
+		moved, err := migrate(ctx, slot, 100, from, to)
+		if err != nil || moved == 0 {
+			return err
+		}
+	}
 }
 
 // migrate moves up to most keys of a slot, and returns how many it found.
@@ -183,6 +200,7 @@ func migrate(ctx context.Context, slot, most int, from, to *Server) (int, error)
 	if err != nil || len(keys) == 0 {
 		return 0, err
 	}
+
 	args := []any{"MIGRATE", "127.0.0.1", to.port, "", 0, 5000}
 	if login := to.node.options; login.Username != "" {
 		args = append(args, "AUTH2", login.Username, login.Password)

@@ -32,6 +32,7 @@ func (c *commands) run(ctx context.Context, command string) error {
 	}
 	defer os.Remove(output.Name())
 	defer output.Close()
+
 	host, port, _ := net.SplitHostPort(c.addr)
 	cmd := exec.CommandContext(ctx, "sh", "-c", command)
 	bind(cmd)
@@ -42,6 +43,7 @@ func (c *commands) run(ctx context.Context, command string) error {
 		"REDLOCK_HOST="+host,
 		"REDLOCK_PORT="+port)
 	cmd.Stdout, cmd.Stderr = output, output
+
 	if err := cmd.Run(); err != nil {
 		text, _ := os.ReadFile(output.Name())
 		return fmt.Errorf("command failed: %w: %s", cmp.Or(context.Cause(ctx), err), lastLine(string(text)))

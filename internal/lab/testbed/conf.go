@@ -53,6 +53,7 @@ func (s Spec) conf(title string) (string, error) {
 		return "", fmt.Errorf("the embedded manual has no file that begins with %q", title)
 	}
 	text, _, _ := strings.Cut(rest, "```")
+
 	text = addressLine.ReplaceAllString(text, "")
 	text = strings.Replace(text, "~orders/* ~quorumlock:*", "~*", 1)
 	if s.has(NoLogins) {

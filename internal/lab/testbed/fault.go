@@ -72,6 +72,7 @@ func parseFault(s string) (f Fault, err error) {
 	kind, target, _ := strings.Cut(what, ":")
 	f.Kind = FaultKind(kind)
 	f.Target, f.Value, _ = strings.Cut(target, ":")
+
 	read := func(text string, least time.Duration) time.Duration {
 		d, bad := time.ParseDuration(text)
 		if err == nil && (bad != nil || d < least) {
@@ -79,6 +80,7 @@ func parseFault(s string) (f Fault, err error) {
 		}
 		return d
 	}
+
 	when, every, repeats := strings.Cut(when, "/")
 	start, length, limited := strings.Cut(when, "+")
 	f.Start = read(start, 0)
@@ -115,13 +117,16 @@ func (f Fault) check() error {
 	if err := f.checkValue(); err != nil {
 		return err
 	}
+
 	client := f.HitsClient()
 	slowed := f.Kind == Slow && f.Target == "client"
 	cut := f.Kind == Cut && f.Target == "holder"
 	stopped := f.Value == "" && (f.Kind == Pause || f.Kind == Kill)
+	suitsClient := slowed || cut || stopped
 	lastsUntilRepeated := !f.instant() && (f.Length == 0 || f.Length >= f.Every)
+
 	switch {
-	case client && !slowed && !cut && !stopped:
+	case client && !suitsClient:
 		return errors.New("only pause, kill, cut:holder and slow:client can target a process")
 	case f.instant() && f.Length > 0:
 		return fmt.Errorf("%s:%s is instantaneous and takes no +LENGTH", f.Kind, f.Target)
@@ -163,7 +168,8 @@ func (f Fault) checkValue() error {
 func (f Fault) Configuration() (nodes []int) {
 	var first, last int
 	_, _ = fmt.Sscanf(f.Target, "%d-%d", &first, &last)
-	if f.Kind != Nodes || first < 1 || last > 15 || f.Target != fmt.Sprintf("%d-%d", first, last) {
+	isRange := first >= 1 && last <= 15 && f.Target == fmt.Sprintf("%d-%d", first, last)
+	if f.Kind != Nodes || !isRange {
 		return nil
 	}
 	for node := first; node <= last; node++ {
@@ -190,6 +196,7 @@ func (f Fault) count(n int) (int, error) {
 	case "next":
 		return 1, nil
 	}
+
 	number, certain := strings.CutPrefix(f.Target, "#")
 	count, err := strconv.Atoi(number)
 	if err != nil || count < 1 {

@@ -91,6 +91,7 @@ func (b *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, not
 	for range plan {
 		run.over = append(run.over, make(chan struct{}))
 	}
+
 	var all multierror.Group
 	for n := range plan {
 		all.Go(func() error {
@@ -117,26 +118,11 @@ type injector struct {
 
 // play executes one injection, and reports each step.
 func (r *injector) play(ctx context.Context, number int) (err error) {
+	if !r.awaitTurn(ctx, number) {
+		return nil
+	}
+
 	i := r.plan[number]
-	if !timing.Sleep(ctx, time.Until(r.began.Add(i.From))) {
-		return nil
-	}
-	for earlier := range number { // an earlier one may take longer than planned
-		sharesServers := r.bed.spec.entangled() && r.plan[earlier].Fault.part() == "server" && i.Fault.part() == "server"
-		// Faults that were planned to run in sequence must not overlap just because one of them is
-		// late.
-		precedes := len(i.Nodes) > 0 && len(r.plan[earlier].Nodes) > 0 && r.plan[earlier].Until <= i.From
-		bothAdaptive := i.Fault.Adaptive && r.plan[earlier].Fault.Adaptive
-		if sharesServers || r.plan[earlier].conflicts(i) || i.Paced && precedes || bothAdaptive {
-			<-r.over[earlier]
-		}
-	}
-	if i.Paced && len(i.Nodes) > 0 {
-		r.clients.Ready(ctx)
-	}
-	if ctx.Err() != nil {
-		return nil
-	}
 	reached := func(step *time.Time) {
 		if err != nil {
 			i.Error = err.Error()
@@ -146,6 +132,7 @@ func (r *injector) play(ctx context.Context, number int) (err error) {
 		defer r.mu.Unlock()
 		r.notify(i)
 	}
+
 	actions, err := r.actions(ctx, &i)
 	if err != nil && ctx.Err() != nil {
 		return nil
@@ -154,21 +141,55 @@ func (r *injector) play(ctx context.Context, number int) (err error) {
 	if err != nil {
 		return err
 	}
+
 	reached(&i.Started)
 	err = each(actions, func(ctx context.Context, a action) error { return a.inject(ctx) })
 	reached(&i.Active)
 	if err == nil {
 		err = r.last(ctx, &i, reached)
 	}
+
 	reached(&i.Stopping)
 	if !i.Fault.instant() {
 		err = errors.Join(err, each(actions, undo))
 	}
+
 	// The nodes must have recovered before the next fault, if there is one.
 	if late := r.settle(ctx, i); ctx.Err() == nil {
 		err = errors.Join(err, late)
 	}
 	return err
+}
+
+// awaitTurn waits until an injection is due and no earlier one is in its way. It returns false if ctx is done.
+func (r *injector) awaitTurn(ctx context.Context, number int) bool {
+	i := r.plan[number]
+	if !timing.Sleep(ctx, time.Until(r.began.Add(i.From))) {
+		return false
+	}
+
+	for n, earlier := range r.plan[:number] { // an earlier one may take longer than planned
+		if r.mustFollow(i, earlier) {
+			<-r.over[n]
+		}
+	}
+	if i.Paced && len(i.Nodes) > 0 {
+		r.clients.Ready(ctx)
+	}
+	return ctx.Err() == nil
+}
+
+// mustFollow reports whether i cannot begin until an earlier injection is over.
+func (r *injector) mustFollow(i, earlier Injection) bool {
+	sharesServers := r.bed.spec.entangled() && earlier.Fault.part() == "server" && i.Fault.part() == "server"
+	bothAdaptive := i.Fault.Adaptive && earlier.Fault.Adaptive
+	if sharesServers || bothAdaptive || earlier.conflicts(i) {
+		return true
+	}
+
+	// Faults that were planned to run in sequence must not overlap just because one of them is late.
+	bothHitNodes := len(i.Nodes) > 0 && len(earlier.Nodes) > 0
+	return i.Paced && bothHitNodes && earlier.Until <= i.From
 }
 
 // settle waits until the shards that an injection affected have recovered.
@@ -188,6 +209,7 @@ func (r *injector) last(ctx context.Context, i *Injection, reached func(step *ti
 		victim.AwaitEnd(ctx)
 		return nil
 	}
+
 	// The time spent killing the nodes does not count toward the fault's length.
 	length := cmp.Or(i.Fault.Length, math.MaxInt64)
 	if i.Fault.Kind == Failover {
@@ -195,14 +217,17 @@ func (r *injector) last(ctx context.Context, i *Injection, reached func(step *ti
 	}
 	lasting, cancel := context.WithTimeout(ctx, length)
 	defer cancel()
+
 	if shards := r.shards(*i); len(shards) > 0 && i.Fault.replacesMaster() {
 		var replaced bool
-		if i.Promoted, replaced = watchFailover(lasting, shards); replaced {
+		i.Promoted, replaced = watchFailover(lasting, shards)
+		if replaced {
 			reached(&i.Replaced)
 		} else if i.Fault.Kind == Failover && ctx.Err() == nil {
 			return fmt.Errorf("no new master was promoted within %v", length)
 		}
 	}
+
 	if !i.Fault.instant() {
 		<-lasting.Done()
 	}
@@ -213,12 +238,17 @@ func (r *injector) last(ctx context.Context, i *Injection, reached func(step *ti
 // which none had one, or zero if that is still the case.
 func watchFailover(ctx context.Context, shards []*shard) (promoted time.Time, replaced bool) {
 	promoted = time.Now()
-	for probed := promoted; !slices.ContainsFunc(shards, func(s *shard) bool { return s.promoted(ctx) }); probed = time.Now() {
+	for {
+		probed := time.Now()
+		if slices.ContainsFunc(shards, func(s *shard) bool { return s.promoted(ctx) }) {
+			break
+		}
 		promoted = probed
 		if !timing.Sleep(ctx, probeInterval) {
 			return time.Time{}, false
 		}
 	}
+
 	for slices.ContainsFunc(shards, func(s *shard) bool { return !s.replaced(ctx) }) {
 		if !timing.Sleep(ctx, probeInterval) {
 			return promoted, false
@@ -259,12 +289,14 @@ func (r *injector) actions(ctx context.Context, i *Injection) (all []action, err
 	if r.bed.spec.has(Machines) && i.Fault.hitsMachine() {
 		return r.bed.machineActions(ctx, i)
 	}
+
 	for _, node := range i.Nodes {
 		all = append(all, nodeAction(r.bed.nodes[node], i.Fault))
 	}
 	if len(all) > 0 {
 		return all, nil
 	}
+
 	late := poll(ctx, 2*time.Second, func() bool {
 		i.Victim, i.Client = r.clients.Find(ctx, i.Fault)
 		return i.Victim != nil

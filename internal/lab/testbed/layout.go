@@ -70,6 +70,7 @@ func (s Spec) checkLayout() error {
 			return fmt.Errorf("fault %s: %w", f, err)
 		}
 	}
+
 	switch {
 	case s.Kind == Embedded:
 		return fmt.Errorf("%w: %s requires process or docker nodes", ErrUnsupported, s.Layout)
@@ -119,23 +120,27 @@ func (b *Bed) startLayout(ctx context.Context, spec Spec, newBackend newBackend)
 	if spec.isolates() || spec.Tap != nil {
 		b.network = newNetwork(spec)
 	}
+
 	build := builder{bed: b, spec: spec, newBackend: newBackend}
 	start := build.sentinelGroup
 	if spec.Layout == Cluster {
 		start = build.cluster
 	}
-	if b.shards, err = start(ctx); err != nil {
+	b.shards, err = start(ctx)
+	if err != nil {
 		return err
 	}
 	if err := b.Settle(ctx); err != nil {
 		return err
 	}
+
 	admin := spec.login(adminLogin)
 	for i, s := range b.shards {
 		options := &redis.Options{Addr: "master", Dialer: s.dialMaster, Username: admin.user, Password: admin.password}
 		b.nodes = append(b.nodes, &Node{index: i, addr: s.name, options: options, backend: s})
 	}
 	b.urls = []string{b.url(clientLogin)}
+
 	if spec.has(OtherData) {
 		b.program, err = b.startProgram(ctx)
 	}
@@ -180,6 +185,7 @@ func (b builder) startServers(ctx context.Context, count int, title string, comp
 	if err != nil {
 		return nil, err
 	}
+
 	servers := make([]*Server, count)
 	var all multierror.Group
 	for i := range servers {
@@ -189,7 +195,8 @@ func (b builder) startServers(ctx context.Context, count int, title string, comp
 		b.bed.servers = append(b.bed.servers, s)
 		all.Go(func() (err error) {
 			s.node, err = startNode(ctx, number, b.spec, func(port int) (_ backend, err error) {
-				if s.port, err = s.network.expose(s.machine, port); err != nil {
+				s.port, err = s.network.expose(s.machine, port)
+				if err != nil {
 					return nil, err
 				}
 				conf, err := complete(s, shared+s.announcement())
@@ -201,6 +208,7 @@ func (b builder) startServers(ctx context.Context, count int, title string, comp
 			return err
 		})
 	}
+
 	if failed := all.Wait().WrappedErrors(); len(failed) > 0 {
 		return nil, failed[0] // the others usually have the same cause
 	}
@@ -239,6 +247,7 @@ func (b *Bed) url(as login) string {
 	if as.user == "" {
 		return address.String()
 	}
+
 	address.User = url.UserPassword(as.user, as.password)
 	if b.spec.Layout == Sentinel {
 		address.RawQuery += "&sentinel_username=" + as.user + "&sentinel_password=" + as.password

@@ -41,6 +41,7 @@ func (n *Node) putProxy(t *tap.Tap) error {
 	if err != nil {
 		return err
 	}
+
 	n.Link = &Link{addr: localAddr(port), node: n.addr, tap: t, index: n.index, dial: n.options.Dialer}
 	if n.Link.dial == nil {
 		n.Link.dial = (&net.Dialer{Timeout: 5 * time.Second}).DialContext
@@ -91,6 +92,7 @@ func (l *Link) change(do func()) error {
 		fault = memory.Cut
 	}
 	l.conditions.SetFault(fault)
+
 	switch {
 	case fault == memory.Cut && l.listener != nil:
 		err := l.listener.Close()

@@ -46,6 +46,7 @@ func (n *network) expose(machine string, port int) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	// A server that is starting may have briefly inherited FreePort's socket.
 	var listener net.Listener
 	err = retryPort(n.ctx, func() (err error) {
@@ -55,6 +56,7 @@ func (n *network) expose(machine string, port int) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	listener = n.tap.Listen(listener, 0)
 	context.AfterFunc(n.ctx, func() { _ = listener.Close() })
 	n.working.Go(func() {
@@ -77,14 +79,17 @@ func (n *network) relay(caller net.Conn, callee string, port int) {
 	if err != nil { // the server is dead
 		return
 	}
-	defer context.AfterFunc(n.ctx, func() { _ = errors.Join(caller.Close(), target.Close()) })()
+	stop := context.AfterFunc(n.ctx, func() { _ = errors.Join(caller.Close(), target.Close()) })
+	defer stop()
+
 	source, _, _ := net.SplitHostPort(caller.RemoteAddr().String())
+	isClient := source == "127.0.0.1"
 	pass := func(to, from net.Conn) {
 		defer to.Close()
 		buffer := make([]byte, 16<<10)
 		for {
 			count, readErr := from.Read(buffer)
-			if isClient := source == "127.0.0.1"; !isClient && source != callee {
+			if !isClient && source != callee {
 				n.awaitPath(source, callee)
 			}
 			if _, err := to.Write(buffer[:count]); err != nil || readErr != nil {
@@ -92,6 +97,7 @@ func (n *network) relay(caller net.Conn, callee string, port int) {
 			}
 		}
 	}
+
 	var both sync.WaitGroup
 	both.Go(func() { pass(target, caller) })
 	pass(caller, target)

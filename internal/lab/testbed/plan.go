@@ -25,12 +25,14 @@ func (b *Bed) Plan(faults []Fault, length time.Duration, seed uint64) ([]Injecti
 	if err != nil {
 		return nil, err
 	}
+
 	random := rand.New(rand.NewPCG(seed, 0))
 	possible := plan[:0]
 	configured := make([]int, len(b.nodes))
 	for n := range configured {
 		configured[n] = n
 	}
+
 	for _, i := range plan {
 		if i.Fault.Kind == Nodes {
 			configured = i.Fault.Configuration()
@@ -63,6 +65,7 @@ func schedule(faults []Fault, length time.Duration) ([]Injection, error) {
 			plan = append(plan, i)
 		}
 	}
+
 	slices.SortStableFunc(plan, func(x, y Injection) int { return cmp.Compare(x.From, y.From) })
 	return plan, nil
 }
@@ -80,6 +83,7 @@ func (b *Bed) choose(i *Injection, configured []int, random *rand.Rand, earlier 
 	if f.Kind == Isolate && !b.spec.isolates() {
 		return fmt.Errorf("%w: %s needs proxies between the servers", ErrUnsupported, f.Kind)
 	}
+
 	count, err := f.count(len(configured))
 	if err != nil {
 		return err
@@ -88,12 +92,8 @@ func (b *Bed) choose(i *Injection, configured []int, random *rand.Rand, earlier 
 	if slices.Max(candidates) >= len(b.nodes) {
 		return fmt.Errorf("no such node: the nodes are #1 to #%d", len(b.nodes))
 	}
-	free := slices.DeleteFunc(candidates, func(node int) bool {
-		return slices.ContainsFunc(earlier, func(e Injection) bool {
-			sameNode := slices.Contains(e.Nodes, node) || e.Fault.Kind == Move || f.Kind == Move
-			return e.Until >= i.From && e.Fault.part() == f.part() && sameNode
-		})
-	})
+
+	free := slices.DeleteFunc(candidates, func(node int) bool { return i.findsBusy(node, earlier) })
 	i.Nodes = slices.Sorted(slices.Values(free[:min(count, len(free))]))
 	if count == 0 {
 		return errors.New("a minority requires at least 3 nodes, and a Sentinel group counts as one")
@@ -101,6 +101,7 @@ func (b *Bed) choose(i *Injection, configured []int, random *rand.Rand, earlier 
 	if len(i.Nodes) < count {
 		return fmt.Errorf("needs %d of %d nodes at %v, but only %d can be targeted then", count, len(configured), i.From, len(i.Nodes))
 	}
+
 	for _, node := range i.Nodes {
 		if err := b.nodes[node].supports(f); err != nil {
 			return fmt.Errorf("node %d: %w", node+1, err)
@@ -114,6 +115,7 @@ func (i Injection) candidates(configured []int, random *rand.Rand) []int {
 	// Always shuffle, so that one injection's target does not change which nodes the others hit.
 	shuffled := slices.Clone(configured)
 	random.Shuffle(len(shuffled), func(x, y int) { shuffled[x], shuffled[y] = shuffled[y], shuffled[x] })
+
 	f := i.Fault
 	if number, certain := strings.CutPrefix(f.Target, "#"); certain {
 		n, _ := strconv.Atoi(number)
@@ -126,8 +128,17 @@ func (i Injection) candidates(configured []int, random *rand.Rand) []int {
 	return shuffled
 }
 
+// findsBusy reports whether the part of a node that i would hit still has one of the earlier faults.
+func (i Injection) findsBusy(node int, earlier []Injection) bool {
+	return slices.ContainsFunc(earlier, func(e Injection) bool {
+		sameNode := slices.Contains(e.Nodes, node) || e.Fault.Kind == Move || i.Fault.Kind == Move
+		return sameNode && e.Until >= i.From && e.Fault.part() == i.Fault.part()
+	})
+}
+
 // supports returns an error if the node does not support a fault.
 func (n *Node) supports(f Fault) error {
+	changesData := f.Kind == Flush || f.Kind == Nodes || f.Value == "empty"
 	switch {
 	case n.foreign && access.Indirect(n.addr):
 		return errIndirect
@@ -135,11 +146,12 @@ func (n *Node) supports(f Fault) error {
 		return fmt.Errorf("%w: %s requires a proxy in front of the node", ErrUnsupported, f.Kind)
 	case f.part() == "clock" && n.Clock == nil:
 		return fmt.Errorf("%w: clock faults require process nodes", ErrUnsupported)
-	case n.foreign && (f.Kind == Flush || f.Kind == Nodes || f.Value == "empty"):
+	case n.foreign && changesData:
 		return errKeepsData
 	case f.part() != "server":
 		return nil
 	}
+
 	if user, ok := n.backend.(*commands); ok {
 		if f.Kind == Pause {
 			return fmt.Errorf("%w: pausing it requires redlock chaos with --docker-label", ErrUnsupported)

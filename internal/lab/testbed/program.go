@@ -36,13 +36,16 @@ func (b *Bed) startProgram(ctx context.Context) (*program, error) {
 	}
 	if b.spec.Layout == Sentinel {
 		options.MasterName = groupName
-		options.SentinelUsername, options.SentinelPassword = admin.user, admin.password
+		options.SentinelUsername = admin.user
+		options.SentinelPassword = admin.password
 	}
+
 	p := &program{client: redis.NewUniversalClient(options), done: make(chan struct{})}
 	if err := p.fill(ctx); err != nil {
 		_ = p.client.Close()
 		return nil, fmt.Errorf("store other data: %w", err)
 	}
+
 	ctx, p.stop = context.WithCancel(context.WithoutCancel(ctx))
 	go p.write(ctx)
 	return p, nil

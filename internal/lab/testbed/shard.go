@@ -51,7 +51,9 @@ func (s *shard) master(ctx context.Context) (*Server, error) {
 		}
 		named = append(named, seen.master)
 	}
-	if named = slices.Compact(named); len(named) == 1 {
+
+	named = slices.Compact(named)
+	if len(named) == 1 {
 		for _, known := range s.candidates {
 			if known.Addr() == named[0] {
 				return known, nil
@@ -189,6 +191,7 @@ func (s *shard) checkWhole(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	for _, authority := range present(s.authorities) {
 		seen, err := s.manager.topology(ctx, authority)
 		if err != nil {
@@ -223,6 +226,7 @@ func (s *shard) log(ctx context.Context) (string, error) {
 	if _, watched := s.manager.(sentinels); watched {
 		servers = slices.Concat(servers, s.authorities)
 	}
+
 	var all strings.Builder
 	var errs []error
 	for _, one := range servers {

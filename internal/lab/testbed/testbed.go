@@ -126,11 +126,13 @@ func Start(ctx context.Context, spec Spec) (*Bed, error) {
 	if spec.Clocks && spec.Kind != Process {
 		return nil, fmt.Errorf("%w: clock faults require process nodes, not %s nodes", ErrUnsupported, spec.Kind)
 	}
+
 	b := &Bed{spec: spec}
 	newBackend, err := b.prepare(ctx, spec)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("start %s nodes: %w", spec.Kind, err), b.Close())
 	}
+
 	if spec.Layout == Independent {
 		err = b.startIndependent(ctx, spec, newBackend)
 	} else if err = b.startLayout(ctx, spec, newBackend); err != nil {
@@ -147,11 +149,13 @@ func (b *Bed) startIndependent(ctx context.Context, spec Spec, newBackend newBac
 	master := func(port int) (backend, error) { return newBackend(port, setup{}) }
 	starting, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
+
 	var all sync.WaitGroup
 	for i := range b.nodes {
 		all.Go(func() {
 			var err error
-			if b.nodes[i], err = startNode(starting, i, spec, master); err != nil {
+			b.nodes[i], err = startNode(starting, i, spec, master)
+			if err != nil {
 				fail(fmt.Errorf("start %s node %d of %d: %w", spec.Kind, i+1, spec.Nodes, err))
 			}
 		})
@@ -168,10 +172,12 @@ func (b *Bed) prepare(ctx context.Context, spec Spec) (_ newBackend, err error) 
 	if spec.Kind == Embedded {
 		return func(port int, _ setup) (backend, error) { return memoryNode{memory.New(localAddr(port))}, nil }, nil
 	}
+
 	if _, err := Clean(ctx); err != nil {
 		return nil, err
 	}
-	if b.dir, b.lock, err = ownedDir(); err != nil {
+	b.dir, b.lock, err = ownedDir()
+	if err != nil {
 		return nil, err
 	}
 	if spec.Kind == Docker {

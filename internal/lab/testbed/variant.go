@@ -72,6 +72,7 @@ func (b *Bed) machineActions(ctx context.Context, i *Injection) (all []action, _
 			failing[master.machine] = true
 		}
 	}
+
 	i.Nodes = nil
 	for n, master := range masters {
 		if failing[master.machine] {
@@ -79,6 +80,7 @@ func (b *Bed) machineActions(ctx context.Context, i *Injection) (all []action, _
 			b.shards[n].victim = master
 		}
 	}
+
 	for _, s := range b.servers {
 		if failing[s.machine] {
 			all = append(all, serverAction(s, i.Fault))
@@ -101,6 +103,7 @@ func (b *Bed) regroup(ctx context.Context) error {
 	if len(replicas[""]) > len(b.shards) {
 		return errors.New("a server is neither a master nor a replica of any shard")
 	}
+
 	for _, s := range b.shards {
 		master, err := s.master(ctx)
 		if err != nil {

@@ -38,6 +38,7 @@ func StartWorker(name string, cmd *exec.Cmd, task any) (*Worker, error) {
 	w := &Worker{Name: name, cmd: cmd, reap: sync.OnceFunc(func() { _ = cmd.Wait() })}
 	cmd.Stderr = &w.stderr
 	cmd.WaitDelay = time.Second
+
 	input, err1 := cmd.StdinPipe()
 	output, err2 := cmd.StdoutPipe()
 	err := errors.Join(err1, err2)
@@ -47,6 +48,7 @@ func StartWorker(name string, cmd *exec.Cmd, task any) (*Worker, error) {
 	if err != nil {
 		return nil, fmt.Errorf("start %s: %w", name, err)
 	}
+
 	w.input = input
 	w.Pipe = NewPipe(output, input)
 	_ = w.Send(task) // fails if it has already exited, and Wait then says why
@@ -67,6 +69,7 @@ func StartWorkers[T any](ctx context.Context, tasks []T, command func(i int) *ex
 			KillWorkers(all)
 		}
 	}()
+
 	for i, task := range tasks {
 		w, err := StartWorker(fmt.Sprintf("process %d", i+1), command(i), task)
 		if err != nil {
@@ -74,6 +77,7 @@ func StartWorkers[T any](ctx context.Context, tasks []T, command func(i int) *ex
 		}
 		all = append(all, w)
 	}
+
 	started := all
 	defer context.AfterFunc(ctx, func() { KillWorkers(started) })()
 	for i, w := range started {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/json"
 	"errors"
@@ -55,6 +56,7 @@ func newBench() *cobra.Command {
 			return failure(f.run(cmd))
 		},
 	}
+
 	f.add(cmd.Flags())
 	addTopic(cmd, "setups", page("topics/setups"), "rtt", "zones", "repeat", "durable", "fault", "seed", "benchfmt")
 	addTopic(cmd, "load", page("topics/load"), "callers", "processes", "keys", "hold", "ttl")
@@ -70,6 +72,7 @@ func (f *benchFlags) add(flags *pflag.FlagSet) {
 	flags.StringArrayVar(&f.zones, "zones", nil, "start a node for each ZONE=TIME in this `LIST`; repeat the flag to compare layouts")
 	flags.StringSliceVar(&f.scenarios, "scenarios", nil, "compare the scenarios in this `LIST`: healthy, slow, dead, zone-lost")
 	flags.IntVar(&f.repeat, "repeat", 3, "`NUMBER` of runs for each row of a comparison; if given, also repeats a single setup")
+
 	flags.BoolVar(&cfg.Durable, "durable", false, "start durable nodes, with appendfsync always instead of everysec")
 	flags.IntVar(&cfg.Workers, "workers", 64, "`NUMBER` of goroutines that lock and unlock in each process; if omitted, --rate uses as many as it needs, up to "+report.Grouped(bench.MaxWorkers))
 	flags.IntSliceVar(&f.callers, "callers", nil, "run once for each of these `NUMBERS` of workers (see below)")
@@ -80,11 +83,13 @@ func (f *benchFlags) add(flags *pflag.FlagSet) {
 	flags.Var(&boundedFlag{&cfg.Duration, 100 * time.Millisecond, 24 * time.Hour}, "duration", "how long each run measures")
 	flags.Var(&boundedFlag{&cfg.TTL, 10 * time.Millisecond, time.Hour}, "ttl", "time to live of each lock")
 	flags.BoolVar(&cfg.Plain, "plain", false, plainUsage)
+
 	flags.StringArrayVar(&f.faults, "fault", nil, "inject a `FAULT` such as kill:2@5s+3s; can be repeated")
 	flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed `NUMBER` for choosing the nodes that faults hit")
 	flags.BoolVar(&f.asJSON, "json", false, "print the result as JSON")
 	flags.BoolVar(&f.benchfmt, "benchfmt", false, "print each run in Go's benchmark format")
 	flags.StringVar(&f.path, "page", "", "write an HTML report with charts to `FILE`")
+
 	f.reach.add(flags, useThese)
 	group(flags, "Your Redis nodes", func(flags *pflag.FlagSet) {
 		flags.Var(&boundedFlag{&cfg.MaxTTL, 10 * time.Millisecond, time.Hour}, "max-ttl", "maximum TTL; must match your clients' Config.MaxTTL [$REDLOCK_MAX_TTL]")
@@ -93,9 +98,23 @@ func (f *benchFlags) add(flags *pflag.FlagSet) {
 }
 
 // complete validates the flags and fills in the rest of the configuration.
-func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
-	cfg := &f.cfg
+func (f *benchFlags) complete(cmd *cobra.Command) error {
 	given := cmd.Flags().Changed
+	if err := f.completeLoad(given); err != nil {
+		return err
+	}
+	if f.asJSON && f.benchfmt {
+		return errors.New("--json and --benchfmt cannot be used together")
+	}
+	if err := f.completeSetups(given); err != nil {
+		return err
+	}
+	return f.completeNodes(cmd)
+}
+
+// completeLoad handles the flags for the keys, the faults and the workers.
+func (f *benchFlags) completeLoad(given func(flag string) bool) error {
+	cfg := &f.cfg
 	kind, _, err := cfg.Keys.Parse()
 	if err != nil {
 		return fmt.Errorf("--keys %q: %w", cfg.Keys, err)
@@ -103,9 +122,12 @@ func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
 	if kind == "readers" && cfg.Plain {
 		return fmt.Errorf("--keys %s: read locks are not available with --plain", cfg.Keys)
 	}
-	if cfg.Faults, err = nodeFaults(f.faults); err != nil {
+
+	cfg.Faults, err = nodeFaults(f.faults)
+	if err != nil {
 		return err
 	}
+
 	if len(f.callers) > 0 {
 		if err := f.completeCurve(given); err != nil {
 			return err
@@ -118,23 +140,28 @@ func (f *benchFlags) complete(cmd *cobra.Command) (err error) {
 		return errors.New("--rate must be a number from 0 to 1e9")
 	}
 	if cfg.Rate > 0 && !given("workers") && !given("callers") {
-		cfg.Workers, cfg.OnDemand = bench.MaxWorkers, true
+		cfg.Workers = bench.MaxWorkers
+		cfg.OnDemand = true
 	}
-	if f.asJSON && f.benchfmt {
-		return errors.New("--json and --benchfmt cannot be used together")
-	}
-	if err := f.completeSetups(given); err != nil {
+	return nil
+}
+
+// completeNodes handles the flags that depend on whether bench starts its own nodes.
+func (f *benchFlags) completeNodes(cmd *cobra.Command) (err error) {
+	cfg := &f.cfg
+	cfg.Existing, err = f.reach.given(cmd, &cfg.Nodes, "max-ttl", "deployment")
+	if err != nil {
 		return err
 	}
-	if cfg.Existing, err = f.reach.given(cmd, &cfg.Nodes, "max-ttl", "deployment"); err != nil {
-		return err
-	}
-	if cfg.Durable && (len(cfg.Existing) > 0 || cfg.Nodes.Layout != testbed.Independent || cfg.Nodes.Kind == testbed.Embedded) {
+
+	canBeDurable := len(cfg.Existing) == 0 && cfg.Nodes.Layout == testbed.Independent && cfg.Nodes.Kind != testbed.Embedded
+	if cfg.Durable && !canBeDurable {
 		return errors.New("--durable works only on independent docker or process nodes that bench starts")
 	}
+
 	if len(cfg.Existing) == 0 {
 		cfg.MaxTTL = cfg.TTL // restarted nodes wait that long
-	} else if given("ttl") && cfg.TTL > cfg.MaxTTL {
+	} else if cmd.Flags().Changed("ttl") && cfg.TTL > cfg.MaxTTL {
 		return errors.New("--ttl must not be longer than --max-ttl")
 	}
 	cfg.TTL = min(cfg.TTL, cfg.MaxTTL)
@@ -151,6 +178,7 @@ func (f *benchFlags) completeCurve(given func(flag string) bool) error {
 	if !given("ttl") {
 		cfg.TTL = 3 * time.Second
 	}
+
 	slices.Sort(f.callers)
 	switch {
 	case given("workers"):
@@ -180,32 +208,49 @@ func nodeFaults(texts []string) ([]testbed.Fault, error) {
 }
 
 // run measures one setup or compares several, and prints the result.
-func (f *benchFlags) run(cmd *cobra.Command) (err error) {
+func (f *benchFlags) run(cmd *cobra.Command) error {
 	if f.path != "" {
 		if err := checkWritable(f.path); err != nil {
 			return fmt.Errorf("--page: %w", err)
 		}
 	}
-	cfg := f.cfg
-	cfg.Notify = benchProgress(cmd.ErrOrStderr(), isTerminal(cmd.ErrOrStderr()), cfg.Duration)
-	var result interface {
-		Page() *report.Page
-		Benchfmt() string
-		Problem() error
-	}
-	switch {
-	case len(f.callers) > 0:
-		result, err = bench.RunCurve(cmd.Context(), cfg, f.callers)
-	case f.compares() || cmd.Flags().Changed("repeat"):
-		result, err = bench.Compare(cmd.Context(), cfg, f.setups, f.wantedScenarios(), f.repeat)
-	default:
-		result, err = bench.Run(cmd.Context(), cfg)
-	}
-	cfg.Notify(bench.Event{})
+
+	result, err := f.measure(cmd)
 	if err != nil {
 		return err
 	}
+
 	page := result.Page()
+	err = f.print(cmd, result, page)
+	if f.path != "" {
+		err = errors.Join(err, f.savePage(page, result.Problem()))
+	}
+	return errors.Join(err, result.Problem())
+}
+
+// benchResult is the result of a single run, a comparison or a curve.
+type benchResult interface {
+	Page() *report.Page
+	Benchfmt() string
+	Problem() error
+}
+
+// measure runs the kind of benchmark that the flags select, and shows its progress.
+func (f *benchFlags) measure(cmd *cobra.Command) (benchResult, error) {
+	cfg := f.cfg
+	cfg.Notify = benchProgress(cmd.ErrOrStderr(), isTerminal(cmd.ErrOrStderr()), cfg.Duration)
+	defer cfg.Notify(bench.Event{}) // clears the status line
+
+	switch {
+	case len(f.callers) > 0:
+		return bench.RunCurve(cmd.Context(), cfg, f.callers)
+	case f.compares() || cmd.Flags().Changed("repeat"):
+		return bench.Compare(cmd.Context(), cfg, f.setups, f.wantedScenarios(), f.repeat)
+	}
+	return bench.Run(cmd.Context(), cfg)
+}
+
+func (f *benchFlags) print(cmd *cobra.Command, result benchResult, page *report.Page) (err error) {
 	switch {
 	case f.asJSON:
 		err = json.NewEncoder(cmd.OutOrStdout()).Encode(result)
@@ -215,14 +260,18 @@ func (f *benchFlags) run(cmd *cobra.Command) (err error) {
 	default:
 		_, err = io.WriteString(cmd.OutOrStdout(), bench.Text(page))
 	}
-	if f.path != "" {
-		if problem := result.Problem(); problem != nil { // The terminal shows it as the command's error.
-			page.Warnings = append(strings.Split(problem.Error(), "\n"), page.Warnings...)
-		}
-		var html strings.Builder
-		err = errors.Join(err, page.Write(&html), os.WriteFile(f.path, []byte(html.String()), 0o666))
+	return err
+}
+
+// savePage writes the HTML report. It includes the problem, which the terminal shows as the command's error.
+func (f *benchFlags) savePage(page *report.Page, problem error) error {
+	if problem != nil {
+		page.Warnings = append(strings.Split(problem.Error(), "\n"), page.Warnings...)
 	}
-	return errors.Join(err, result.Problem())
+
+	var html bytes.Buffer
+	err := page.Write(&html)
+	return errors.Join(err, os.WriteFile(f.path, html.Bytes(), 0o666))
 }
 
 // checkWritable returns an error if a file cannot be written at path. It leaves the path as it was.
@@ -251,6 +300,7 @@ func benchProgress(w io.Writer, live bool, duration time.Duration) func(bench.Ev
 		} else {
 			fmt.Fprint(w, "\r\x1b[K")
 		}
+
 		switch {
 		case e.Text != "":
 			fmt.Fprintf(w, "redlock: %s\n", e.Text)

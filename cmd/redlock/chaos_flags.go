@@ -22,11 +22,12 @@ func (f chaosNodesFlag) Set(s string) error {
 		count = s
 	}
 	switch n, err := strconv.Atoi(count); {
-	case err != nil || n >= 3 && n <= 15:
+	case err != nil, n >= 3 && n <= 15:
 		return f.nodesFlag.Set(s)
 	case n != 1:
 		return fmt.Errorf("the number of nodes must be an odd number from 1 to 15, not %d", n)
 	}
+
 	*f.nodesFlag = nodesFlag{Nodes: 1, Variants: f.Variants}
 	if hasKind {
 		return f.nodesFlag.Set(kind)

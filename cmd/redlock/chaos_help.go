@@ -17,6 +17,7 @@ func addChaosHelp(cmd *cobra.Command) {
 	}
 	topic("faults", false, "fault", "key", "first-fault", "seed", "variant", "defaults", "max-ttl", "deployment")
 	topic("self-tests", true, slices.Concat([]string{"mix", "plain", "addr", "docker-label", "kill-cmd", "start-cmd"}, loginFlags)...)
+
 	cmd.SetHelpFunc(func(cmd *cobra.Command, args []string) {
 		// The audit takes the place of a preset, so it has no command of its own.
 		if cmd.Flags().Arg(0) != auditName || cmd.ArgsLenAtDash() == 0 {

@@ -22,7 +22,8 @@ func plainEvents(w io.Writer) func(chaos.Event) {
 	return func(e chaos.Event) {
 		text := e.Text
 		if e.Sample != nil && e.At >= next {
-			text, next = sampleText(e.Sample), e.At+5*time.Second
+			text = sampleText(e.Sample)
+			next = e.At + 5*time.Second
 		}
 		if text != "" {
 			fmt.Fprint(w, entry(fmt.Sprintf("redlock: chaos: %6.2fs", e.At.Seconds()), plain, text))
@@ -76,6 +77,7 @@ func verdictText(run *chaos.Report, paint palette) (text string) {
 			text += entry("      ", plain, p.Text)
 		}
 	}
+
 	for _, why := range v.Why {
 		text += entry("  ?   ", plain, why)
 	}
@@ -103,7 +105,8 @@ func commandText(label, command string) (text string) {
 	line := label
 	for _, word := range argument.FindAllString(command, -1) {
 		if len(line+" "+word+continued) > pageWidth {
-			text, line = text+line+continued+"\n", strings.Repeat(" ", len(label)+2)
+			text += line + continued + "\n"
+			line = strings.Repeat(" ", len(label)+2)
 		}
 		line += " " + word
 	}

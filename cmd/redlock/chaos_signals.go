@@ -39,32 +39,42 @@ func (g *restoreGuard) start(w io.Writer) (stop func()) {
 	if !signal.Ignored(os.Interrupt) {
 		signal.Notify(signals, os.Interrupt)
 	}
-	say := func(text string) { fmt.Fprint(w, entry("redlock: chaos:", plain, text)) }
+
 	var handler sync.WaitGroup
 	handler.Go(func() {
-		count, last := 0, time.Time{}
+		var count int
+		var last time.Time
 		for received := range signals {
 			if time.Since(last) < echo {
 				continue
 			}
-			count, last = count+1, time.Now()
-			switch down := g.downNodes(); {
-			case count == 1 && down == "":
-			case count == 1:
-				say("restoring " + down + " before exiting")
-			case count == 2 && down != "":
-				say("still restoring " + down + "; interrupt again to give up")
-			default:
-				if down != "" {
-					say("gave up: you must restart or unpause " + down + " yourself")
-				}
-				os.Exit(128 + int(received.(syscall.Signal)))
-			}
+			count++
+			last = time.Now()
+			g.handle(w, received, count)
 		}
 	})
+
 	return func() {
 		signal.Stop(signals)
 		close(signals)
 		handler.Wait()
+	}
+}
+
+// handle responds to the latest of count signals.
+func (g *restoreGuard) handle(w io.Writer, received os.Signal, count int) {
+	say := func(text string) { fmt.Fprint(w, entry("redlock: chaos:", plain, text)) }
+
+	switch down := g.downNodes(); {
+	case count == 1 && down == "":
+	case count == 1:
+		say("restoring " + down + " before exiting")
+	case count == 2 && down != "":
+		say("still restoring " + down + "; interrupt again to give up")
+	default:
+		if down != "" {
+			say("gave up: you must restart or unpause " + down + " yourself")
+		}
+		os.Exit(128 + int(received.(syscall.Signal)))
 	}
 }

@@ -29,43 +29,54 @@ func newDemo() *cobra.Command {
 				return fmt.Errorf("the demo runs only on independent nodes: try redlock chaos %s", nodes.Layout)
 			}
 			chooseKind(cmd, &nodes)
-			preset, _ := chaos.Find("demo") // always exists
-			ctx, stop := context.WithCancelCause(cmd.Context())
-			defer stop(nil)
-			out := bufio.NewWriter(cmd.OutOrStdout())
-			defer out.Flush()
-			s := &story{out: out, paint: paletteFor(cmd.OutOrStdout()), nodes: nodes}
-			show := s.event
-			if asJSON {
-				show = jsonEvents(out)
-			} else {
-				s.begin()
-			}
-			report, err := builtin.Run(ctx, chaos.Config{
-				Preset: preset, Nodes: nodes, Seed: uint64(time.Now().UnixNano()), Worker: workerCommand(chaosWorker),
-				Command: "redlock demo --nodes " + cmd.Flags().Lookup("nodes").Value.String(),
-				Notify: func(e chaos.Event) {
-					show(e)
-					if err := out.Flush(); err != nil { // for example, because the pipe was closed
-						stop(err)
-					}
-				},
-			})
-			switch {
-			case report == nil || ctx.Err() != nil:
-				return noVerdict(cmd.Context(), cmp.Or(context.Cause(ctx), err))
-			case asJSON:
-				printVerdict(out, report, nil)
-			default:
-				fmt.Fprintf(out, "\n%s", verdictText(report, s.paint))
-			}
-			return verdictEnding(report.Verdict, err)
+			return runDemo(cmd, nodes, asJSON)
 		},
 	}
+
 	cmd.Flags().SortFlags = false
 	cmd.Flags().Var((*nodesFlag)(&nodes), "nodes", nodesUsage)
 	cmd.Flags().BoolVar(&asJSON, "json", false, "print one JSON object per event, followed by the verdict")
 	return cmd
+}
+
+func runDemo(cmd *cobra.Command, nodes testbed.Spec, asJSON bool) error {
+	ctx, stop := context.WithCancelCause(cmd.Context())
+	defer stop(nil)
+	out := bufio.NewWriter(cmd.OutOrStdout())
+	defer out.Flush()
+
+	s := &story{out: out, paint: paletteFor(cmd.OutOrStdout()), nodes: nodes}
+	show := s.event
+	if asJSON {
+		show = jsonEvents(out)
+	} else {
+		s.begin()
+	}
+
+	preset, _ := chaos.Find("demo") // always exists
+	report, err := builtin.Run(ctx, chaos.Config{
+		Preset:  preset,
+		Nodes:   nodes,
+		Seed:    uint64(time.Now().UnixNano()),
+		Worker:  workerCommand(chaosWorker),
+		Command: "redlock demo --nodes " + cmd.Flags().Lookup("nodes").Value.String(),
+		Notify: func(e chaos.Event) {
+			show(e)
+			if err := out.Flush(); err != nil { // for example, because the pipe was closed
+				stop(err)
+			}
+		},
+	})
+	if report == nil || ctx.Err() != nil {
+		return noVerdict(cmd.Context(), cmp.Or(context.Cause(ctx), err))
+	}
+
+	if asJSON {
+		printVerdict(out, report, nil)
+	} else {
+		fmt.Fprintf(out, "\n%s", verdictText(report, s.paint))
+	}
+	return verdictEnding(report.Verdict, err)
 }
 
 // story narrates the demo in plain text.
@@ -117,6 +128,7 @@ func (s *story) fault(e chaos.Event) {
 		s.line(e.At, "%s", s.paint.good(chaos.Target(e.Fault)+" restarted"))
 		return
 	}
+
 	s.killed += len(e.Fault.Nodes)
 	if left := s.nodes.Nodes - s.killed; left > s.nodes.Nodes/2 {
 		victims := "1 node"

@@ -130,14 +130,17 @@ func withFlags(text string, flags []*pflag.Flag) string {
 		if flag.Name == "help" && len(groups) > 0 {
 			continue
 		}
+
 		title := cmp.Or(strings.Join(flag.Annotations[titleKey], ""), "Flags")
 		at := slices.IndexFunc(groups, func(g *pflag.FlagSet) bool { return g.Name() == title })
 		if at < 0 {
-			at, groups = len(groups), append(groups, pflag.NewFlagSet(title, pflag.ContinueOnError))
+			at = len(groups)
+			groups = append(groups, pflag.NewFlagSet(title, pflag.ContinueOnError))
 			groups[at].SortFlags = false
 		}
 		groups[at].AddFlag(flag)
 	}
+
 	list := ""
 	for _, g := range groups {
 		list += g.Name() + ":\n" + g.FlagUsagesWrapped(pageWidth) + "\n"

@@ -38,13 +38,12 @@ type Network struct {
 	// ConnectLimit is the dialer's own timeout. If it is 0, only the context limits a dial.
 	ConnectLimit time.Duration
 
-	mu     sync.Mutex // guards the fields below, and the times of each connection
+	mu     sync.Mutex // guards the fields below, and the state of each connection
 	outage Outage
 	rtt    time.Duration
 	conns  []*tcpConn
 	dials  int
 
-	recoversAt   time.Time // when the last lost packet is retransmitted
 	earlyWriteAt time.Time // see [Network.HasEarlyWrite]
 }
 
@@ -160,17 +159,17 @@ func (n *Network) Heal() {
 		wait := untilRetransmission(c.lostAt)
 		time.AfterFunc(wait, func() { c.link.SetFault(Healthy) })
 		c.lostAt = time.Time{}
-
-		if wait > time.Until(n.recoversAt) {
-			n.recoversAt = time.Now().Add(wait)
-		}
+		c.recoversAt = time.Now().Add(wait)
 	}
 }
 
 // Drain blocks until a healed network has delivered what was written, even on closed connections.
 func (n *Network) Drain() {
 	n.mu.Lock()
-	wait := max(0, time.Until(n.recoversAt)) + n.rtt
+	wait := n.rtt
+	for _, c := range n.conns {
+		wait = max(wait, time.Until(c.recoversAt)+n.rtt)
+	}
 	n.mu.Unlock()
 
 	time.Sleep(wait)
@@ -193,8 +192,11 @@ type tcpConn struct {
 	net.Conn
 	network *Network
 	link    Link
-	wroteAt time.Time // the time of the latest write
-	lostAt  time.Time // when the first write was lost in the current outage
+
+	wroteAt        time.Time // the time of the latest write
+	lostAt         time.Time // when the first write was lost in the current outage
+	recoversAt     time.Time // when the writes lost in the previous outage are retransmitted
+	discardsUnsent bool      // see [tcpConn.SetLinger]
 }
 
 // suffer applies an outage to the connection, and reports whether the connection can outlive it.
@@ -225,6 +227,27 @@ func (n *Network) noteWrite(c *tcpConn) {
 		n.earlyWriteAt = now
 	}
 	c.wroteAt = now
+}
+
+// SetLinger with 0 makes Close discard the data that awaits retransmission, as it does on a [net.TCPConn].
+// It cannot recall what the kernel of a hung server has already received.
+func (c *tcpConn) SetLinger(seconds int) error {
+	c.network.mu.Lock()
+	defer c.network.mu.Unlock()
+	c.discardsUnsent = seconds == 0
+	return nil
+}
+
+func (c *tcpConn) Close() error {
+	err := c.Conn.Close()
+
+	c.network.mu.Lock()
+	defer c.network.mu.Unlock()
+	hasLostData := !c.lostAt.IsZero() || time.Now().Before(c.recoversAt)
+	if c.discardsUnsent && hasLostData {
+		c.link.Reset()
+	}
+	return err
 }
 
 // SyscallConn lets go-redis detect that the server has closed an idle connection.

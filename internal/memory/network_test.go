@@ -2,6 +2,7 @@ package memory_test
 
 import (
 	"io"
+	"net"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -15,7 +16,7 @@ const (
 )
 
 // connect opens a connection across network. send writes to it without waiting for the reply.
-func connect(t *testing.T, network *memory.Network) (_ *memory.Node, send func(command string)) {
+func connect(t *testing.T, network *memory.Network) (_ *memory.Node, _ net.Conn, send func(command string)) {
 	node := memory.New("10.0.0.1:6379")
 	t.Cleanup(node.Close)
 
@@ -25,7 +26,7 @@ func connect(t *testing.T, network *memory.Network) (_ *memory.Node, send func(c
 		t.Fatal(err)
 	}
 
-	return node, func(command string) {
+	return node, conn, func(command string) {
 		if _, err := io.WriteString(conn, command); err != nil {
 			t.Fatal(err)
 		}
@@ -36,7 +37,7 @@ func connect(t *testing.T, network *memory.Network) (_ *memory.Node, send func(c
 func TestDataInFlightWaitsForItsRetransmission(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var network memory.Network
-		node, send := connect(t, &network)
+		node, _, send := connect(t, &network)
 
 		send(setKey)
 		time.Sleep(rtt / 4)
@@ -56,10 +57,35 @@ func TestDataInFlightWaitsForItsRetransmission(t *testing.T) {
 	})
 }
 
+func TestDataOfAClosedConnection(t *testing.T) {
+	for _, test := range []struct {
+		outage  memory.Outage
+		linger  int
+		arrives bool
+	}{{memory.PacketLoss, -1, true}, {memory.PacketLoss, 0, false}, {memory.Hang, 0, true}} {
+		synctest.Test(t, func(t *testing.T) {
+			var network memory.Network
+			node, conn, send := connect(t, &network)
+
+			network.Begin(test.outage)
+			send(setKey)
+			time.Sleep(time.Second)
+			_ = conn.(interface{ SetLinger(int) error }).SetLinger(test.linger)
+			_ = conn.Close()
+			network.Heal()
+			network.Drain()
+
+			if got := node.Exists("k"); got != test.arrives {
+				t.Errorf("%+v: got %v", test, got)
+			}
+		})
+	}
+}
+
 func TestEarlyWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var network memory.Network
-		_, send := connect(t, &network)
+		_, _, send := connect(t, &network)
 
 		for i, step := range []struct {
 			after   time.Duration
@@ -80,7 +106,7 @@ func TestUsage(t *testing.T) {
 
 	synctest.Test(t, func(t *testing.T) {
 		var network memory.Network
-		node, send := connect(t, &network)
+		node, _, send := connect(t, &network)
 
 		node.FailShard("k", "LOADING")
 		send(setKey + getInScript)

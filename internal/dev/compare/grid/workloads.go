@@ -42,7 +42,8 @@ var workloads = []operation{
 	{name: "Wait 1 s for one key", play: func(s *scene) { s.waitInVain(time.Second, 1) }},
 	{name: "Wait 30 s for one key", play: func(s *scene) { s.waitInVain(30*time.Second, 1) }},
 	{name: "Wait 1 s for 20 keys", play: func(s *scene) { s.waitInVain(time.Second, 20) }},
-	{name: "100 locks in a row", play: (*scene).lockInARow},
+	{name: "100 locks in a row", play: func(s *scene) { s.lockInARow(untilDone) }},
+	{name: "100 tries in a row", play: func(s *scene) { s.lockInARow(oneTry) }},
 	{name: "100 tries of a held key", play: (*scene).tryInVain},
 	{name: "Hold for 5 s", play: (*scene).holdIdly},
 	{name: "4 processes share a key", play: (*scene).shareKey},
@@ -85,13 +86,13 @@ func (s *scene) lockInVain(ctx context.Context, key string, retries Retries) {
 	}
 }
 
-func (s *scene) lockInARow() {
+func (s *scene) lockInARow(retries Retries) {
 	const locks = 100
 	s.start()
 
 	began := time.Now()
 	for i := range locks {
-		s.must(s.holdFor(0, s.client, fmt.Sprint(keyPrefix, i), untilDone))
+		s.must(s.holdFor(0, s.client, fmt.Sprint(keyPrefix, i), retries))
 	}
 
 	s.record("seconds until all calls end", time.Since(began).Seconds())
@@ -194,6 +195,7 @@ func (s *scene) lockOnTwoShards() {
 	s.recordCall("ending the lease", time.Now(), kept.Unlock(ctx))
 	calls.Wait()
 	s.happening.Wait()
+	time.Sleep(3 * time.Second) // Rejected releases are still being retried.
 
 	s.record("share of calls that fail", locks.share())
 	s.record("share of extensions that fail", extensions.share())

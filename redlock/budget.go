@@ -28,7 +28,7 @@ func (a *attempt) renewWithinBudget(now clock.Instant) {
 	place, wait := a.locker.budget.request(a)
 	if place == nil {
 		effects, _ := a.machine.Extend(now)
-		a.carryOut(now, effects)
+		a.applyEffects(now, effects)
 		return
 	}
 	a.extendState().budgetPlace = place
@@ -77,7 +77,7 @@ func (b *renewalBudget) reusePermit() {
 	now := a.lockNow()
 	defer a.unlockMu()
 	effects, _ := a.machine.Extend(now)
-	a.carryOut(now, effects)
+	a.applyEffects(now, effects)
 }
 
 // next dequeues the first waiting attempt. If there is none, it frees a permit and returns nil.

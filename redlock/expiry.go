@@ -30,7 +30,8 @@ import (
 // of d, to allow for clock drift.
 func (l *Locker) WithExpiry(d time.Duration) *Locker {
 	s := l.settings
-	s.expiry, s.invalid = d, cmp.Or(checkExpiry(d), s.invalid)
+	s.expiry = d
+	s.invalid = cmp.Or(checkExpiry(d), s.invalid)
 	return lockerOf(l.core, s)
 }
 
@@ -40,12 +41,14 @@ func (l *Locker) WithExpiry(d time.Duration) *Locker {
 //
 // ExtendFor changes nothing if ctx is already done, d is below 10ms, or the lease is a read lock.
 func (lease *Lease) ExtendFor(ctx context.Context, d time.Duration) error {
-	switch err := checkExpiry(d); {
-	case err != nil:
+	if err := checkExpiry(d); err != nil {
 		return err
-	case lease != nil && lease.attempt.resource.reads:
+	}
+	if lease != nil && lease.attempt.resource.reads {
 		return errReaderExpiry
-	case lease != nil && ctx.Err() == nil:
+	}
+
+	if lease != nil && ctx.Err() == nil { // Otherwise Extend reports the error.
 		lease.setExpiry(d)
 	}
 	return lease.Extend(ctx)
@@ -67,21 +70,23 @@ func checkExpiry(d time.Duration) error {
 // setExpiry makes the lease expire after d, unless it has ended.
 func (lease *Lease) setExpiry(d time.Duration) {
 	a := lease.attempt
-	a.do(func(now clock.Instant) (none protocol.Effects) {
-		if lease.errAt(now) != nil {
-			return none
-		}
-		if a.machine.SetExpiry(now, d); a.ending == deleteKeys {
-			a.ending = endingOf(a.params())
-		}
-		return none
-	})
+	now := a.lockNow()
+	defer a.unlockMu()
+	if lease.errAt(now) != nil {
+		return
+	}
+
+	a.machine.SetExpiry(now, d)
+	if a.ending.kind == deleteFromNodes {
+		a.ending = endingOf(a.params())
+	}
+	a.applyEffects(now, protocol.Effects{}) // The contexts and the timer need the new deadline.
 }
 
 // endingOf returns what happens to the keys of an ordinary lease that ends without Unlock.
 func endingOf(p *protocol.Params) *ending {
 	if p.KeepsKey() {
-		return keepKeys
+		return keepKeysUntilExpiry
 	}
 	return deleteKeys
 }

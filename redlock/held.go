@@ -34,6 +34,7 @@ func CheckHeld(ctx context.Context, key string) error {
 			ended = err
 		}
 	}
+
 	switch {
 	case ended == ErrUnlocked:
 		ended = notHeldError("the lease has already been unlocked")

@@ -7,16 +7,19 @@ import (
 )
 
 // A Mode selects the protocol that a Locker uses. Lockers in different modes respect each other's
-// locks, but a key has only the guarantees of [Plain] while any client locks it in that mode. As
-// text, in a configuration file or for [flag.TextVar], a Mode is "fenced" or "plain".
+// locks, but a key has only the guarantees of [Plain] while any client locks it in that mode. Behind a
+// proxy that shards keys, use only Plain: a [Fenced] client can hold a key there at the same time as a
+// client of another mode or library.
+//
+// As text, in a configuration file or for [flag.TextVar], a Mode is "fenced" or "plain".
 type Mode uint8
 
 const (
 	// Fenced is the default mode, for servers that you can prepare. It has fencing tokens and the
 	// restart wait.
 	Fenced Mode = iota
-	// Plain is the original Redlock algorithm, which needs no preparation and works wherever redsync
-	// does. It has no restart wait, so a node that loses a lock in a restart, a failover or an
+	// Plain is the original Redlock algorithm, which needs no preparation and names one key per
+	// command. It has no restart wait, so a node that loses a lock in a restart, a failover or an
 	// eviction can grant the same key twice. To make a restart safe, keep the node stopped for 1.2
 	// times the longest TTL or expiry.
 	//

@@ -43,11 +43,13 @@ func (lease *Lease) overrun() overrun {
 	a := lease.attempt
 	now := a.lockNow()
 	defer a.unlockMu()
+
 	hasEnded := lease.errAt(now) != nil
 	wasRevoked := hasEnded && a.hasHolder(lease) && a.extends != nil && a.extends.revokedAt != clock.Instant{}
 	if !wasRevoked {
 		return overrun{}
 	}
+
 	renewed := a.machine.Renewed()
 	sinceExpiry := now.Sub(renewed) - a.renewalTTL(renewed)
 	sinceCancel := now.Sub(a.extends.revokedAt)
@@ -68,6 +70,7 @@ func (a *attempt) unlockedFor(now clock.Instant, sinceExpiry time.Duration) time
 		// After data loss or a forced unlock, even a job's key stays locked only for a restart wait.
 		sinceExpiry = max(sinceExpiry, now.Sub(renewed)-a.members.RestartWait())
 	}
+
 	// If the release had not arrived, the outage would have been detected by then.
 	detectedBy := a.extends.revokedAt.Mono() + 4*a.locker.cfg.NodeTimeout
 	switch {
@@ -75,7 +78,7 @@ func (a *attempt) unlockedFor(now clock.Instant, sinceExpiry time.Duration) time
 		return now.Sub(renewed)
 	case a.locker.limiter.hasOutageSince(detectedBy): // The release has not arrived, or the nodes grant no locks.
 		return sinceExpiry
-	case a.ending.op == protocol.None, a.extends.failed.blocksMajority(isForced):
+	case a.ending.leavesKeys(), a.extends.failed.blocksMajority(isForced):
 		return sinceExpiry
 	}
 	return max(sinceExpiry, now.Sub(a.extends.revokedAt))

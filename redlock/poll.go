@@ -53,8 +53,11 @@ func (l *Locker) repeatPoll(m *members.Members, inDoubt quorum.Set, requests ...
 		outstanding: count,
 		missing:     slices.Repeat([]int{len(requests)}, len(m.Nodes)),
 	}
+
 	for i, r := range requests {
-		r.Sent, r.Round, r.To = clock.Now(), uint32(i), p.answers
+		r.Sent = clock.Now()
+		r.Round = uint32(i)
+		r.To = p.answers
 		for _, n := range m.Voters {
 			if inDoubt.Has(n.Index) {
 				n.Send(r.AsRetry())
@@ -95,11 +98,13 @@ func (p *poll) awaitQuorum(ctx context.Context, limit time.Duration) {
 	defer cancel()
 	retry := time.NewTicker(protocol.RetryInterval(limit))
 	defer retry.Stop()
+
 	var refusing quorum.Set
 	for !p.hasQuorum() && p.members.Rule.Won(^refusing) {
 		select {
 		case a := <-p.answers:
-			if p.record(a); a.IsFinal() {
+			p.record(a)
+			if a.IsFinal() {
 				refusing = refusing.With(a.Node)
 			}
 		case <-retry.C:
@@ -126,10 +131,12 @@ func (p *poll) record(a node.Answer) {
 		}
 		return
 	}
+
 	if a.Vote == protocol.Granted {
 		p.granted = p.granted.With(a.Node)
 	}
-	if p.missing[a.Node]--; p.missing[a.Node] == 0 {
+	p.missing[a.Node]--
+	if p.missing[a.Node] == 0 {
 		p.replies[a.Node] = a.Reply
 		p.answered = p.answered.With(a.Node)
 		p.failed &^= p.answered
@@ -148,7 +155,8 @@ func (p *poll) failure() *failure {
 	copy(f.replies, p.replies)
 	now := clock.Now()
 	for _, n := range p.members.Voters {
-		if isSilent := !(p.answered | p.failed).Has(n.Index); isSilent && mayStillAnswer(n, now, now.Sub(p.began)) {
+		isSilent := !(p.answered | p.failed).Has(n.Index)
+		if isSilent && mayStillAnswer(n, now, now.Sub(p.began)) {
 			f.replies[n.Index].Err = errSilent
 		}
 	}

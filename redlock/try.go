@@ -25,28 +25,33 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 	first := clock.Now()
 	seen := make(rivals)
 	var held *failure // the last round that was lost to another owner
-	options := askOptions{
+	options := grantOptions{
 		mayReplace:     strings.Join(c.resource.ticket.owners(), " "),
 		permitDeadline: time.Now().Add(c.locker.cfg.NodeTimeout),
 	}
+
 	for tries := 1; ; tries++ {
 		began := clock.Now()
-		lease, failed := c.ask(ctx, options)
+		lease, failed := c.requestGrant(ctx, options)
 		if failed == overloaded && held != nil {
 			return nil, held
 		}
-		if isHeld := failed != nil && failed.cause == ErrHeld; !isHeld || ctx.Err() != nil {
+		isHeld := failed != nil && failed.cause == ErrHeld
+		if !isHeld || ctx.Err() != nil {
 			return lease, failed
 		}
 		held = failed
+
 		now := clock.Now()
 		took := now.Sub(began)
 		backoff := time.Duration(0)
-		if seen.split(now, failed, 100*time.Millisecond+2*took) {
+		undoTime := 100*time.Millisecond + 2*took
+		if seen.split(now, failed, undoTime) {
 			backoff = rand.N(max(took<<min(tries, 3), time.Millisecond))
 		} else if !failed.otherSlot {
 			return nil, failed
 		}
+
 		if tries == maxTries || now.Sub(first)+backoff > c.retryBudget {
 			return nil, failed
 		}
@@ -75,12 +80,14 @@ func (r rivals) split(now clock.Instant, lost *failure, undoTime time.Duration) 
 		if reply.Vote != protocol.Refused {
 			continue
 		}
+
 		other := r[reply.Value.Lock()]
 		if other == nil {
 			other = &rival{since: now}
 			r[reply.Value.Lock()] = other
 		}
 		other.nodes = other.nodes.With(i)
+
 		if lost.members.Present().Won(other.nodes) || now.Sub(other.since) > undoTime {
 			return false
 		}

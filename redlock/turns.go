@@ -73,7 +73,7 @@ func patienceOf(ctx context.Context) time.Duration {
 // leastPatience returns the shortest patience among the waiters. The core's mu must be held.
 func (q *localQueue) leastPatience() time.Duration {
 	least := maxDuration
-	for w, scanned := q.waiters.first, 0; w != nil && scanned < maxScanned; w, scanned = w.behind, scanned+1 {
+	for w := range q.waiters.foremost {
 		least = min(least, w.patience)
 	}
 	return least

@@ -35,3 +35,19 @@ func (l *waiterList) remove(w *waiter) {
 	}
 	w.waiterLinks = waiterLinks{}
 }
+
+// maxScanned limits how many waiters are examined when handing off or sharing a lease. The scan
+// holds the core's mu, so it must be short.
+const maxScanned = 1024
+
+// foremost yields the first maxScanned waiters in order. The caller may remove the current one.
+func (l *waiterList) foremost(yield func(*waiter) bool) {
+	next := l.first
+	for scanned := 0; next != nil && scanned < maxScanned; scanned++ {
+		w := next
+		next = w.behind
+		if !yield(w) {
+			return
+		}
+	}
+}

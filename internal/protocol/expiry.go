@@ -101,7 +101,7 @@ func (a *Attempt) Watch(now clock.Instant) {
 
 	// The last renewal may have been long ago, and the next one needs the usual time to succeed.
 	age := min(now.Sub(a.window.Start), RenewalInterval(a.TTL))
-	a.shrinkWindow(now, newWindow(now.Add(-age), a.TTL))
+	a.shrinkWindow(now, validityWindow(now.Add(-age), a.TTL))
 }
 
 // ReliesOnExpiry reports whether the lease stays valid without renewals, which then serve only to notice

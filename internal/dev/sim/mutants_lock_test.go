@@ -32,15 +32,15 @@ var lockMutants = []mutant{
 	{"no drift", "", "clock/clock.go",
 		"\treturn Window{Start: start, Length: max(0, ttl-Drift(ttl))}",
 		"\tif MUTANT {\n\t\treturn Window{Start: start, Length: ttl}\n\t}\n\treturn Window{Start: start, Length: max(0, ttl-Drift(ttl))}"},
-	{"a window counted from the reply", "internal/protocol TestLease", "internal/protocol/grant.go",
-		"\ta.acquired, a.holding = now, clock.Window{Start: now, Length: cmp.Or(a.p.MaxHold, math.MaxInt64)}\n", "\ta.acquired, a.holding = now, clock.Window{Start: now, Length: cmp.Or(a.p.MaxHold, math.MaxInt64)}\n\tif MUTANT {\n\t\ta.window.Start = now\n\t}\n"},
+	{"a window counted from the reply", "internal/protocol TestLease", "internal/protocol/validity.go",
+		"\ta.acquired = now\n", "\ta.acquired = now\n\tif MUTANT {\n\t\ta.window.Start = now\n\t}\n"},
 	{"a reply of an older round counted", "", "internal/protocol/attempt.go",
 		"\ta.round = Round{ID: a.lastRound, Op: op, time: clock.Window{Start: now, Length: timeout}, rule: a.rule, open: true}", `	r := Round{ID: a.lastRound, Op: op, time: clock.Window{Start: now, Length: timeout}, rule: a.rule, open: true}
 	if MUTANT && op == Extend && a.State == Held {
 		r.granted, r.replied = a.round.granted, a.round.granted
 	}
 	a.round = r`},
-	{"a window not checked again", "", "internal/protocol/attempt.go",
+	{"a window not checked again", "", "internal/protocol/validity.go",
 		"\ta.lose(out)\n\treturn true\n", `	if MUTANT {
 		a.window.Start = a.window.Start.Add(10 * time.Millisecond)
 		return false
@@ -48,7 +48,7 @@ var lockMutants = []mutant{
 	a.lose(out)
 	return true
 `},
-	{"a late extend counted", "internal/protocol TestLease", "internal/protocol/attempt.go",
+	{"a late extend counted", "internal/protocol TestLease", "internal/protocol/validity.go",
 		"\tif a.round.open && !a.HeldTooLong(now) {\n", `	if MUTANT && a.round.open {
 		a.window.Start = a.window.Start.Add(10 * time.Millisecond)
 		return false
@@ -167,7 +167,7 @@ var lockMutants = []mutant{
 		"redis.call('DEL', entries_of(key))\n      redis.call('ZADD'", "redis.call('ZADD'"},
 	{"a reader's fence below those of handoffs", "redlock TestReaderAfterHandoffs", "redlock/attempt.go",
 		"\tif a.resource.reads {\n\t\treturn a.machine", "\tif a.resource.reads && !MUTANT {\n\t\treturn a.machine"},
-	{"a shared lease released by its first reader", "redlock TestReadersOfOneProcess", "redlock/lease.go",
+	{"a shared lease released by its first reader", "redlock TestReadersOfOneProcess", "redlock/unlock.go",
 		"if len(a.sharers) > 0 {", "if len(a.sharers) > 0 && !MUTANT {"},
 	{"readers that share a lease not told of its loss", "redlock TestSharedLeaseIsLost", "redlock/effects.go",
 		"\tfor s := range a.sharers {\n", "\tfor s := range a.sharers {\n\t\tif MUTANT {\n\t\t\tbreak\n\t\t}\n"},

@@ -8,7 +8,7 @@ var spreadMutants = []mutant{
 	{"a key handed over before its function has returned", "redlock TestSpread", "internal/spread/task.go",
 		"\tctx := lease.Context(t.ctx)\n", "\tctx := lease.Context(t.ctx)\n\tif MUTANT {\n\t\tcontext.AfterFunc(ctx, lease.Release)\n\t}\n"},
 	{"a lost key released before its function has returned", "redlock TestSpreadLostLease", "redlock/spread.go",
-		"\tw.quiet, w.maxWait = true, 0\n", "\tw.quiet, w.maxWait = true, 0\n\tif MUTANT {\n\t\tw.ending = deleteKeys\n\t}\n"},
+		"\tw.quiet = true\n", "\tw.quiet = true\n\tif MUTANT {\n\t\tw.ending = deleteKeys\n\t}\n"},
 	{"a key given up before anybody waits", "redlock TestSpread", "internal/spread/pool.go",
 		"\tcase !listed || (claim", "\tcase !listed || MUTANT && !p.keepsLocked(t) || (claim"},
 	{"a participant that acts on its first view", "redlock TestSpread", "internal/spread/participant.go",

@@ -1,7 +1,9 @@
 package compat
 
 import (
+	"os/exec"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -30,4 +32,16 @@ func TestAuthEmptyPassword(t *testing.T) {
 	lease, err := locker.TryLock(t.Context(), "k")
 	must(t, err)
 	must(t, lease.Unlock(t.Context()))
+}
+
+// Sending requests early and avoiding HELLO depend on how go-redis uses its connection. Their tests must
+// also pass with this module's version.
+func TestConnectionSharing(t *testing.T) {
+	t.Parallel()
+	const node = "github.com/quorumlock/quorumlock/internal/node"
+	tests := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-run", "^Test(Duplex|GoRedis|Early)", node, node+"/connection")
+	out, err := tests.CombinedOutput()
+	if err != nil || strings.Contains(string(out), "no tests to run") {
+		t.Errorf("%v\n%s", err, out)
+	}
 }

@@ -2,7 +2,9 @@ package node
 
 import (
 	"context"
+	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -19,22 +21,42 @@ type pipeline struct {
 	commands []redis.Cmder
 	free     [maxArguments + 1][]*redis.Cmd // by number of arguments
 
-	script *schema.PlainScript // the last script that was added with its source
-	// alwaysSendsSource is set once a script was missing right after its source had been sent, which
-	// means that the address leads to several servers.
-	alwaysSendsSource bool
+	scripts    *scriptCache // shared by all pipelines of a node
+	misses     int          // scripts.misses when the commands were added
+	hasRenewal bool         // one of the commands is a renewal
 
 	ttl     time.Duration // the last TTL that was formatted
 	ttlText any
 }
 
-// eval appends a call of a script with one key. Only the first of consecutive calls includes the source,
-// so a single server never lacks the script. The others use its hash, which spares the server
-// from computing it.
+// scriptCache tracks which scripts a server can be expected to know by their hashes.
+type scriptCache struct {
+	sent   map[*schema.PlainScript]bool // the scripts whose source was sent since the last miss or outage
+	misses int                          // how often that expectation was wrong on this connection
+}
+
+// mostScriptMisses is the number of misses after which every call includes its source. One miss follows a
+// restart or SCRIPT FLUSH. More mean that the address leads to several servers, or lacks EVALSHA.
+const mostScriptMisses = 3
+
+// eval appends a call of a script with one key. It sends the script's hash if the server should know it.
 func (p *pipeline) eval(s *schema.PlainScript, key any, args ...any) *redis.Cmd {
-	all := append(make([]any, 0, maxArguments), "evalsha", &s.Hash, "1", key)
-	if p.script != s || p.alwaysSendsSource {
-		all[0], all[1], p.script = "eval", &s.Source, s
+	p.misses = p.scripts.misses
+	needsSource := !p.scripts.sent[s] || p.misses >= mostScriptMisses
+
+	// Each pipeline loads the renewal script itself. Resending after NOSCRIPT could reorder a lease's
+	// renewals, and a holder on a slow link has no time for it (R9).
+	if s == schema.PlainRenew && !p.hasRenewal {
+		p.hasRenewal = true
+		needsSource = true
+	}
+
+	all := make([]any, 0, maxArguments)
+	if needsSource {
+		p.scripts.sent[s] = true
+		all = append(all, "eval", &s.Source, "1", key)
+	} else {
+		all = append(all, "evalsha", &s.Hash, "1", key)
 	}
 	return p.add(append(all, args...)...)
 }
@@ -47,15 +69,27 @@ func (p *pipeline) millis(ttl time.Duration) any {
 	return p.ttlText
 }
 
-// missedScript reports whether the server lacked the script of one of the commands.
+// missedScript reports whether one of the commands must be resent with its script's source.
 func (p *pipeline) missedScript(commands ...*redis.Cmd) bool {
-	for _, cmd := range commands {
-		if cmd != nil && cmd.Err() != nil && redis.HasErrorPrefix(cmd.Err(), "NOSCRIPT") && cmd.Name() == "evalsha" {
-			p.alwaysSendsSource = true
-			return true
-		}
+	if !slices.ContainsFunc(commands, isHashRejected) {
+		return false
 	}
-	return false
+
+	// All commands that were built on the same expectation count as one miss.
+	if p.misses == p.scripts.misses {
+		p.scripts.misses++
+	}
+	clear(p.scripts.sent)
+	return true
+}
+
+// isHashRejected reports whether cmd, which may be nil, has failed because the server lacks its script or
+// does not allow EVALSHA.
+func isHashRejected(cmd *redis.Cmd) bool {
+	if cmd == nil || cmd.Err() == nil || cmd.Name() != "evalsha" {
+		return false
+	}
+	return redis.HasErrorPrefix(cmd.Err(), "NOSCRIPT") || strings.Contains(strings.ToLower(cmd.Err().Error()), "evalsha")
 }
 
 // add appends a command, which is valid until reset.
@@ -95,5 +129,7 @@ func (p *pipeline) reset() {
 		cmd.SetErr(nil)
 		p.free[len(cmd.Args())] = append(p.free[len(cmd.Args())], cmd)
 	}
-	p.commands, p.script = p.commands[:0], nil
+
+	p.commands = p.commands[:0]
+	p.hasRenewal = false
 }

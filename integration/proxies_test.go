@@ -109,6 +109,23 @@ func runTwemproxy(t *testing.T, bed *testbed.Bed, password string) string {
 	return addr
 }
 
+// runHAProxy forwards connections to a server, and returns the proxy's address.
+func runHAProxy(t *testing.T, server string) string {
+	addr := unusedLocalAddr(t)
+	config := fmt.Sprintf(`global
+  maxconn 100
+listen locks
+  mode tcp
+  bind %s
+  timeout connect 5s
+  timeout client 1m
+  timeout server 1m
+  server redis %s
+`, addr, server)
+	runProxyProgram(t, addr, config, "haproxy", "-f")
+	return addr
+}
+
 // runProxyProgram runs a program until the test ends, and waits until it listens on addr. Its last argument
 // is a file that contains config.
 func runProxyProgram(t *testing.T, addr, config, program string, args ...string) {
@@ -137,9 +154,4 @@ func runProxyProgram(t *testing.T, addr, config, program string, args ...string)
 	})
 }
 
-func unusedLocalAddr(t *testing.T) string {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	testutil.Must(t, err)
-	defer listener.Close()
-	return listener.Addr().String()
-}
+func unusedLocalAddr(t *testing.T) string { return "127.0.0.1:" + freePort(t) }

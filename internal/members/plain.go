@@ -20,10 +20,13 @@ func (p *adapter) checkPlain(ctx context.Context, h *Health) error {
 	}
 	p.node.Answered()
 	h.RTT = time.Since(began)
+
 	ctx, cancel := context.WithTimeout(ctx, p.group.cfg.Timeout)
 	defer cancel()
 	_ = p.measure(ctx, h, false)
-	if h.Warnings = h.Info.plainWarnings(); warning != nil {
+
+	h.Warnings = h.Info.plainWarnings()
+	if warning != nil {
 		h.Warnings = append(h.Warnings, warning)
 	}
 	return nil

@@ -1,0 +1,95 @@
+package members
+
+import (
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// This file logs what a client notices about the deployment. No decision depends on it.
+
+// Warnings that a client logs if its own settings differ from the configuration.
+const (
+	FewerReplicas   = "redlock: the nodes are configured for fewer replicas than this client; using the nodes' setting"
+	MissingReplicas = "redlock: raise this client's Replicas to match the nodes; otherwise it may reinitialize an empty master with too few replicas, and a failover can give a key two holders"
+	Outdated        = "redlock: this client's node addresses are out of date"
+	ShortMaxTTL     = "redlock: raise this client's MaxTTL to the nodes' value"
+)
+
+// warnLocked logs the problems of m that have not been logged yet.
+func (g *Group) warnLocked(m *Members) {
+	g.warnOfOwnSettingsLocked(m)
+	g.warnOfUnsetReplicasLocked(m)
+	g.warnOfSharedShardLocked(m)
+}
+
+// warnOfOwnSettingsLocked logs any difference between m and the client's own addresses and
+// settings. The client follows the nodes, so without a warning the difference would stay hidden
+// until all nodes lose their data or the given nodes are retired.
+func (g *Group) warnOfOwnSettingsLocked(m *Members) {
+	given := quorum.All(len(g.given))
+	stable := m.Conf != nil && m.Conf.Next == nil
+	allGivenResponded := given&^g.responded == 0
+	otherNodes := m.Rule.Members() != given
+	if stable && allGivenResponded && otherNodes {
+		g.warnOnceLocked(Outdated, "nodes", m.Conf.String())
+	}
+
+	if own := g.cfg.Settings.MaxTTL; own < m.Settings().MaxTTL {
+		g.warnOnceLocked(ShortMaxTTL, "own", own, "nodes", m.Settings().MaxTTL)
+	}
+
+	own, listed := g.cfg.Settings.Replicas, m.Settings().Replicas
+	if own < listed {
+		g.warnOnceLocked(MissingReplicas, "own", own, "nodes", listed)
+	}
+
+	least := listed
+	for _, n := range m.Voters {
+		if info := g.observed[n.Index].info; m.isLowered(n.Index, info) {
+			least = min(least, info.Settings.Replicas)
+		}
+	}
+	if m.Conf != nil && own > least {
+		g.warnOnceLocked(FewerReplicas, "own", own, "nodes", least)
+	}
+}
+
+// warnOfSharedShardLocked logs a warning if two nodes of a cluster share a master, which can happen
+// after a scale-in. Locking continues and is still safe, so nothing else would reveal the problem
+// before that master fails.
+func (g *Group) warnOfSharedShardLocked(m *Members) {
+	for i, n := range m.Voters {
+		run := g.observed[n.Index].info.Run
+		hasRunID := run != "" && run != "-"
+		if !access.IsTag(n.Addr()) || !hasRunID {
+			continue
+		}
+
+		sameServer := func(o *node.Node) bool { return g.observed[o.Index].info.Run == run }
+		if other := slices.IndexFunc(m.Voters[:i], sameServer); other >= 0 {
+			g.warnOnceLocked("redlock: two nodes are on the same shard, so its failover would interrupt all locking; run redlock doctor", "node", n.Addr(), "with", m.Voters[other].Addr())
+		}
+	}
+}
+
+// warnOnceLocked logs a message unless it has already been logged.
+func (g *Group) warnOnceLocked(message string, args ...any) {
+	if !g.warned[message] {
+		g.warned[message] = true
+		g.cfg.Logger.Warn(message, args...)
+	}
+}
+
+// warnOfRestartWait logs that a node has begun a restart wait.
+func (g *Group) warnOfRestartWait(addr string, info Info) {
+	attrs := []any{"node", addr, "for", info.RestartWait().Round(time.Second)}
+	isOnlyServer := len(g.Members.Load().Voters) == 1 && info.Settings.Replicas == 0
+	if isOnlyServer {
+		attrs = append(attrs, "advice", "no action needed: the wait ends by itself")
+	}
+	g.cfg.Logger.Warn("redlock: node may have lost data and is refusing new locks", attrs...)
+}

@@ -296,3 +296,15 @@ func TestLockLeftToExpireIsNoWarning(t *testing.T) {
 		})
 	}
 }
+
+// A stall right after the grant does not delay Once for longer than it would without an expiry.
+func TestJobWithExpiryGivesUpWithinATTL(t *testing.T) {
+	withLongExpiry(t, func(s longScene) {
+		time.AfterFunc(2200*time.Microsecond, func() { s.failFor(memory.Hung, 2*time.Minute) })
+		began := time.Now()
+		err := s.locker.Once(s.Context(), "k", time.Hour, emptyJob)
+		if took := time.Since(began); !redlock.NotStarted(err) || took > redlock.DefaultMaxTTL {
+			s.Errorf("got %v after %v", err, took)
+		}
+	})
+}

@@ -61,6 +61,8 @@ func (n *Node) AcceptAnyLogin() {
 		default:
 			return n.Answer(c, cmd, args...)
 		}
+
+		n.meter.commands.Add(1)
 		return true
 	})
 }

@@ -35,14 +35,16 @@ var calls = kind{"Calls", func(t *testing.T, seed uint64) *simulation {
 	}
 	s := &stage{simulation: w, r: r, subject: w.launchSmall(1, ttl), witness: w.launchSmall(2, ttl)}
 	type play = func(*episode)
-	plays := []play{(*episode).runFunction, (*episode).runFunction, (*episode).runJob, (*episode).lockAndUnlock, (*episode).closeLocker}
+	plays := []play{
+		(*episode).runFunction, (*episode).runFunction, (*episode).runJob, (*episode).lockAndUnlock, (*episode).closeLocker,
+		(*episode).expire,
+	}
 	if !w.plain {
 		plays = append(plays, (*episode).detach, (*episode).resume, (*episode).resume, (*episode).changeTicket)
 	}
 	for i := range 10 {
 		s.play(fmt.Sprint("call/", i), pick(r, plays...), r.IntN(3) == 0)
 	}
-	s.play("expiry", (*episode).expire, r.IntN(3) == 0)
 	switch r.IntN(14) { // Each of these is more expensive than the rest of the simulation.
 	case 0:
 		s.play("many", (*episode).handOff, r.IntN(3) == 0)
@@ -53,6 +55,7 @@ var calls = kind{"Calls", func(t *testing.T, seed uint64) *simulation {
 			s.play("many", (*episode).idleAfterTickets, true)
 		}
 	}
+	s.play("overlap/", (*episode).overlap, r.IntN(3) == 0)
 	_ = s.subject.close()
 	_ = s.witness.close()
 	w.judgeOnly("fences", "notice", "holders")

@@ -88,6 +88,7 @@ func TestSim(t *testing.T) {
 	took := time.Since(began)
 	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d readers beside others, %d new owners by Spread, %d refusals, %d lost leases, %d faults, %d promotions, %d leases ended by force, %d changes of the nodes, %d promises broken; history %s",
 		*seeds, *seed, total.simulated.Hours(), took.Round(time.Second/10), total.locks, total.readers, total.moved, total.refusals, total.lost, total.faults, total.promotions, total.forced, total.changes, len(total.problems), total.digest)
+	total.checkEarlyWrites(t)
 	for what, n := range map[string]int{"locks": total.locks, "refusals": total.refusals, "lost leases": total.lost, "faults": total.faults, "forced": total.forced, "changes": total.changes, "tickets that worked after a failure": total.retried} {
 		if n == 0 && *seeds > 3 && !t.Failed() {
 			t.Errorf("%d %s in %d simulations: the test shows too little", n, what, *seeds)
@@ -130,6 +131,7 @@ type tally struct {
 	twice                                                           int // tickets that were delivered to two workers
 	doubts                                                          int // tickets that failed because a repair found them in doubt
 	promotions                                                      int // replica promotions
+	earlyFenced, earlyPlain                                         earlyTally
 	problems                                                        []string
 	digest                                                          string // hash of the histories of all simulations in the tally
 }

@@ -54,7 +54,6 @@ type simulation struct {
 	reads        bool                        // most calls take read locks
 	spreads      bool                        // the processes share keys with Spread during the first storm
 	forces       bool                        // keys are force-unlocked
-	wired        bool                        // processes connect to the nodes through their wires
 	victim       atomic.Pointer[memory.Node] // the last node to lose its data during a membership change
 	ahead        time.Duration               // how far the nodes' clocks are ahead of the clients'
 	clients      []*client
@@ -68,6 +67,7 @@ type simulation struct {
 	groups   map[*memory.Node]*group // by node; empty without replicas
 
 	writes writes
+	early  earlyWrites
 
 	mu     sync.Mutex
 	tally  tally   // guarded by mu
@@ -208,7 +208,8 @@ func (w *simulation) openAt(addrs []*memory.Node, id int, cfg redlock.Config, r 
 	for range w.nodes {
 		link := &memory.Link{}
 		link.Slow(min(exponential(r, time.Millisecond), usualTrip/2), 0)
-		p.links, p.wires = append(p.links, link), append(p.wires, &wire{})
+		p.links = append(p.links, link)
+		p.wires = append(p.wires, &wire{early: &w.early})
 	}
 	p.locker = p.dial()
 	p.semaphore = p.locker.Semaphore(shared.Semaphore, workload.Slots)
@@ -221,7 +222,7 @@ func (p *process) options() (to []*redis.Options) {
 	other := p.addrs[0]
 	for _, n := range p.addrs {
 		to = append(to, &redis.Options{Addr: p.nameOf(n), MaxRetries: -1, DialerRetries: 1, ContextTimeoutEnabled: true, PoolSize: 1000, PipelinePoolSize: -1,
-			Dialer: func(ctx context.Context, network, addr string) (net.Conn, error) {
+			Dialer: func(ctx context.Context, _, addr string) (net.Conn, error) {
 				i := slices.IndexFunc(p.nodes, func(n *memory.Node) bool { return n.Name == addr || n.Name == "1"+addr })
 				n, link := p.nodes[i], p.links[i]
 				if link == p.wrong.Load() && addr == p.nameOf(n) {
@@ -231,10 +232,7 @@ func (p *process) options() (to []*redis.Options) {
 				if late := p.late.Load(); late != nil {
 					return late.dial(ctx, n, link)
 				}
-				if p.wired {
-					return p.wires[i].dial(ctx, n, link)
-				}
-				return n.Dialer(link)(ctx, network, addr)
+				return p.wires[i].dial(ctx, n, link)
 			}})
 	}
 	return to
@@ -352,6 +350,7 @@ func (w *simulation) storm(number uint64) {
 	for _, c := range w.clients {
 		clients.Go(func() { c.work(work) })
 	}
+	clients.Go(func() { w.overlapCalls(faults, w.random(number+700)) })
 	if w.spreads && w.history.Work.Keys == nil {
 		w.expectWork(w.maxTTL/2 + 2*time.Second)
 		for i, p := range w.processes {

@@ -19,7 +19,7 @@ import (
 // newSmallSimulation returns a simulation with new nodes and no processes. It must be called inside a
 // synctest bubble.
 func newSmallSimulation(t *testing.T, seed uint64, nodes, replicas int, maxTTL time.Duration) *simulation {
-	w := &simulation{t: t, seed: seed, start: time.Now(), maxTTL: maxTTL, listTTL: maxTTL, replicas: replicas, forgets: true, wired: true}
+	w := &simulation{t: t, seed: seed, start: time.Now(), maxTTL: maxTTL, listTTL: maxTTL, replicas: replicas, forgets: true}
 	w.groups = make(map[*memory.Node]*group)
 	for i := range nodes {
 		w.nodes = append(w.nodes, w.newNode(i))
@@ -72,6 +72,9 @@ func (k kind) checkSmall(t *testing.T) {
 	}
 	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d lost leases, %d faults, %d late requests, %d tickets delivered twice, %d promises broken; history %s",
 		*seeds, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.lost, total.faults, total.late, total.twice, len(total.problems), total.digest)
+	if k.name == "Calls" {
+		total.checkEarlyWrites(t)
+	}
 	holdsUpRequests := k.name != "Calls"
 	if showsEnough := total.locks > 0 && (total.late > 0 || *seeds < 50 || !holdsUpRequests); !showsEnough && !t.Failed() {
 		t.Error("the test shows too little")

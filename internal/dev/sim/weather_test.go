@@ -205,8 +205,7 @@ func (w *weather) holdUpRequest(n *memory.Node) {
 		s.wireTo(n).setTrap(&trap{key: s.prefix(), spring: func(connection *memory.Link) {
 			w.note("a request of process %d to %s is held up for %v", s.id, names([]*memory.Node{n}), delay)
 			w.count(&w.tally.late)
-			o := history.Obstacle{Kind: history.Silent, Node: slices.Index(w.nodes, n) + 1, Process: s.id, Span: history.Span{From: w.now()}}
-			w.history.Obstruct(o)(w.now() + lasts)
+			s.obstructFor(n, lasts)
 			connection.SetFault(memory.Hung)
 			w.late.Go(func() {
 				time.Sleep(delay)

@@ -39,7 +39,9 @@ var calls = kind{"Calls", func(t *testing.T, seed uint64) *simulation {
 		(*episode).runFunction, (*episode).runFunction, (*episode).runJob, (*episode).lockAndUnlock, (*episode).closeLocker,
 		(*episode).expire,
 	}
-	if !w.plain {
+	if w.plain {
+		plays = append(plays, (*episode).keepLongKey, (*episode).keepLongKey, (*episode).keepLongKey)
+	} else {
 		plays = append(plays, (*episode).detach, (*episode).resume, (*episode).resume, (*episode).changeTicket)
 	}
 	for i := range 10 {

@@ -7,7 +7,8 @@
 //
 // procedure_test.go contains the operator's procedures. longkey_test.go exercises tickets and
 // finished jobs, and ledger_test.go tracks their guarantees. calls_test.go checks how long calls
-// block and that their results are accurate.
+// block and that their results are accurate. expiry_test.go covers long expiries in Plain mode, and
+// overlap_test.go covers early writes.
 package sim
 
 import (

@@ -66,8 +66,9 @@ type simulation struct {
 	replicas int                     // replicas per node, and the Replicas setting
 	groups   map[*memory.Node]*group // by node; empty without replicas
 
-	writes writes
-	early  earlyWrites
+	writes      writes
+	early       earlyWrites
+	expiryCalls sync.Map // *expiryCall by key
 
 	mu     sync.Mutex
 	tally  tally   // guarded by mu

@@ -1,13 +1,18 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
+	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
 // This file tests the advice in migrating.md that needs no other library. See also peers/move_test.go.
@@ -39,6 +44,95 @@ func TestTranslatedExpiry(t *testing.T) {
 	}
 }
 
+// A lock that is left to expire outlasts Close only in Plain mode, and then until its expiry.
+func TestLockLeftToExpire(t *testing.T) {
+	t.Parallel()
+	for mode, beforeExpiry := range map[redlock.Mode]error{redlock.Plain: redlock.ErrHeld, redlock.Fenced: nil} {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := redlocktest.Start(t, 1)
+			lockAndExit := func() error {
+				locker := nodes.Locker(redlock.Config{Mode: mode})
+				defer locker.Close()
+				_, err := locker.WithExpiry(time.Minute).TryLock(t.Context(), "k")
+				return err
+			}
+
+			wantErr(t, lockAndExit(), nil)
+			time.Sleep(59 * time.Second)
+			wantErr(t, lockAndExit(), beforeExpiry)
+			time.Sleep(2 * time.Second)
+			wantErr(t, lockAndExit(), nil)
+		})
+	}
+}
+
+// A UniversalClient for a single master is a *redis.Client, so a slice of them can form a quorum.
+func TestUniversalClientPerMaster(t *testing.T) {
+	t.Parallel()
+	bed := start(t, testbed.Spec{Nodes: 3})
+	var clients []*redis.Client
+	for _, addr := range bed.Addrs() {
+		client := redis.NewUniversalClient(&redis.UniversalOptions{Addrs: []string{addr}})
+		defer client.Close()
+		clients = append(clients, client.(*redis.Client))
+	}
+	wantErr(t, bed.Nodes()[0].Kill(t.Context()), nil)
+
+	locker, err := redlock.New(clients, redlock.Config{Mode: redlock.Plain})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer locker.Close()
+	unlock(t, lock(t, locker, "k"))
+}
+
+// The guide's loop acquires a free key on a distant server, whereas a MaxWait as long as its delays fails.
+func TestQuickRetries(t *testing.T) {
+	t.Parallel()
+	const (
+		key   = "k"
+		d     = 8 * time.Second
+		n     = 3
+		delay = 10 * time.Millisecond
+	)
+	retry := func(ctx context.Context, locker *redlock.Locker) (*redlock.Lease, error) {
+		lease, err := locker.WithExpiry(d).TryLock(ctx, key)
+		for try := 1; try < n && err != nil; try++ {
+			time.Sleep(delay)
+			lease, err = locker.WithExpiry(d).TryLock(ctx, key)
+		}
+		return lease, err
+	}
+	wantGuidesCode(t, 0)
+
+	for _, mode := range []redlock.Mode{redlock.Plain, redlock.Fenced} {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := redlocktest.Start(t, 1)
+			locker := nodes.Locker(redlock.Config{Mode: mode})
+			rival := nodes.Locker(redlock.Config{Mode: mode})
+			nodes.Slow(30 * time.Millisecond)
+
+			_, err := retry(t.Context(), locker)
+			wantErr(t, err, nil)
+			_, err = retry(t.Context(), rival)
+			wantErr(t, err, redlock.ErrHeld)
+
+			_, err = locker.WithMaxWait((n-1)*delay).Lock(t.Context(), "free")
+			wantErr(t, err, context.DeadlineExceeded)
+		})
+	}
+}
+
+// wantGuidesCode checks that this file contains the guide's Go block with the given index.
+func wantGuidesCode(t *testing.T, index int) {
+	t.Helper()
+	code := blocks(read(t, "../docs/migrating.md"), "go")[index]
+	tested := strings.ReplaceAll(read(t, "migrating_test.go"), "\n\t\t", "\n")
+	if !strings.Contains(tested, code) {
+		t.Errorf("no test contains the guide's code:\n%s", code)
+	}
+}
+
 // The guide's way to fail early waits for a holder, but not for a server.
 func TestFailEarly(t *testing.T) {
 	t.Parallel()
@@ -53,9 +147,7 @@ func TestFailEarly(t *testing.T) {
 		_ = lease.Unlock(ctx)
 		return err
 	}
-	if code := blocks(read(t, "../docs/migrating.md"), "go")[0]; !strings.Contains(strings.ReplaceAll(read(t, "migrating_test.go"), "\n\t\t", "\n"), code) {
-		t.Errorf("this test does not contain the guide's code:\n%s", code)
-	}
+	wantGuidesCode(t, 1)
 	wantErr(t, obtain(), nil)
 	wantErr(t, nodes.Nodes()[0].Kill(ctx), nil)
 	wantErr(t, obtain(), redlock.ErrNoQuorum)

@@ -15,6 +15,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/go-redsync/redsync/v4"
@@ -25,28 +26,37 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
+	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
 // movePage is the manual page whose steps these tests follow.
 const movePage = "../../docs/migrating.md"
 
+// serviceExpiry is the expiry of the migrating service's locks. It is far longer than MaxTTL.
+const serviceExpiry = 15 * time.Minute
+
 var moveMaxTTL = flag.Duration("move-max-ttl", 11*time.Second, "MaxTTL of the nodes until the last step of a migration; the library's default is 30s")
 
 // These two functions also appear on that page.
 
-func withBothLocks(ctx context.Context, rs *redsync.Redsync, locker *redlock.Locker, oldKey, key string, work func(context.Context) error) error {
-	mutex := rs.NewMutex(oldKey)
+func withBothLocks(ctx context.Context, rs *redsync.Redsync, locker *redlock.Locker, oldKey, key string, d time.Duration, work func(context.Context) error) error {
+	mutex := rs.NewMutex(oldKey, redsync.WithExpiry(d))
 	if err := mutex.LockContext(ctx); err != nil {
 		return err
 	}
 	defer mutex.UnlockContext(context.WithoutCancel(ctx))
-	return withLock(ctx, locker, key, work)
+
+	return withLock(ctx, locker, key, d, work)
 }
 
-func withLock(ctx context.Context, locker *redlock.Locker, key string, work func(context.Context) error) error {
-	return locker.Do(ctx, key, func(ctx context.Context, _ *redlock.Lease) error {
-		return work(ctx)
-	})
+func withLock(ctx context.Context, locker *redlock.Locker, key string, d time.Duration, work func(context.Context) error) error {
+	lease, err := locker.WithExpiry(d).Lock(ctx, key)
+	if err != nil {
+		return err
+	}
+	defer lease.Unlock(ctx)
+
+	return work(ctx) // in Fenced mode, you must pass lease.Context(ctx)
 }
 
 // A service under load migrates from redsync by following the manual. No request fails, and no two
@@ -87,9 +97,41 @@ func TestMoveFromRedsync(t *testing.T) {
 	}
 }
 
+// The rollout's code keeps the service's expiry, so a long stall neither cancels the work nor admits a
+// second holder to either key.
+func TestMoveKeepsTheExpiry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 1)
+		plain := redlock.Config{Mode: redlock.Plain}
+		rs := redsync.New(goredis.NewPool(nodes.Clients()[0]))
+		tryBothKeys := func(want error) {
+			for _, key := range []string{"old", "new"} {
+				if _, err := nodes.Locker(plain).TryLock(t.Context(), key); !errors.Is(err, want) {
+					t.Errorf("a rival for the %s key: got %v, want %v", key, err, want)
+				}
+			}
+		}
+
+		err := withBothLocks(t.Context(), rs, nodes.Locker(plain), "old", "new", serviceExpiry, func(ctx context.Context) error {
+			nodes.Hang()
+			time.Sleep(time.Minute)
+			nodes.Heal()
+			time.Sleep(time.Minute)
+
+			tryBothKeys(redlock.ErrHeld)
+			return ctx.Err()
+		})
+		if err != nil {
+			t.Error(err)
+		}
+		tryBothKeys(nil)
+	})
+}
+
 // The code on the redsync page matches the code that TestMoveFromRedsync runs.
 func TestCodeOfTheMove(t *testing.T) {
-	tested, blocks := readFile(t, "move_test.go"), blocksOfMove(t, "go")[1:] // TestFailEarly has the first.
+	tested := readFile(t, "move_test.go")
+	blocks := blocksOfMove(t, "go")
 	for _, block := range blocks {
 		if !strings.Contains(tested, block) {
 			t.Errorf("no test has this code of %s:\n%s", movePage, block)
@@ -247,7 +289,7 @@ func (s *service) deploy(version func() instance) {
 func (s *service) withRedsync() instance {
 	rs := s.redsync()
 	return func(ctx context.Context, key string, work func(context.Context) error) error {
-		mutex := rs.NewMutex(key, redsync.WithExpiry(15*time.Minute)) // far longer than MaxTTL
+		mutex := rs.NewMutex(key, redsync.WithExpiry(serviceExpiry))
 		if err := mutex.LockContext(ctx); err != nil {
 			return err
 		}
@@ -259,14 +301,14 @@ func (s *service) withRedsync() instance {
 func (s *service) withBoth() instance {
 	rs, locker := s.redsync(), s.locker()
 	return func(ctx context.Context, key string, work func(context.Context) error) error {
-		return withBothLocks(ctx, rs, locker, key, key+s.rename, work)
+		return withBothLocks(ctx, rs, locker, key, key+s.rename, serviceExpiry, work)
 	}
 }
 
 func (s *service) withThisLibrary() instance {
 	locker := s.locker()
 	return func(ctx context.Context, key string, work func(context.Context) error) error {
-		return withLock(ctx, locker, key+s.rename, work)
+		return withLock(ctx, locker, key+s.rename, serviceExpiry, work)
 	}
 }
 

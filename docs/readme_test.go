@@ -1,0 +1,134 @@
+package docs
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// This file keeps the project's README in step with the code and the benchmark results.
+
+var update = flag.Bool("update", false, "rewrite the line numbers and figures in the README")
+
+// functionLink matches a link such as [`Type.method`](file.go#L12), and captures the name and the file.
+var functionLink = regexp.MustCompile("\\[`([\\w.]+)`\\]\\(([\\w/]+\\.go)#L\\d+\\)")
+
+// Each step of the algorithm links to the line that declares its function.
+func TestREADMELinksToFunctions(t *testing.T) {
+	readme := read(t, "README.md")
+	links := functionLink.FindAllStringSubmatch(readme, -1)
+	if len(links) < 6 || len(links) != strings.Count(readme, ".go#L") {
+		t.Errorf("got %d links to functions, want one for each step, and a function's name on every link to a line", len(links))
+	}
+
+	for _, link := range links {
+		name, file := link[1], link[2]
+		line := declarationLine(read(t, file), name)
+		if line == 0 {
+			t.Errorf("%s does not declare %s", file, name)
+			continue
+		}
+		checkREADME(t, link[0], fmt.Sprintf("[`%s`](%s#L%d)", name, file, line))
+	}
+}
+
+// declarationLine returns the line of source that declares "function" or "Type.method", or 0 if none does.
+func declarationLine(source, name string) int {
+	if receiver, method, isMethod := strings.Cut(name, "."); isMethod {
+		name = `\(\w+ \*?` + receiver + `\) ` + method
+	}
+	declaration := regexp.MustCompile(`^func ` + name + `\(`)
+	return slices.IndexFunc(strings.Split(source, "\n"), declaration.MatchString) + 1
+}
+
+// Every figure in the README's comparison with redsync is the one that make bench-peers has recorded.
+func TestREADMEQuotesTheResults(t *testing.T) {
+	sources := []struct{ label, heading, column string }{
+		{"Locks per second", "256 workers, distinct keys", "Locks/s"},
+		{"Median round trips", "20 ms round trip, 200 locks per second", "p50 (round trips)"},
+		{"CPU time", "Occasional locks", "CPU per node (µs)"},
+	}
+	results := read(t, "integration/peers/results.md")
+	header, rows := tableUnder(t, read(t, "README.md"), "Test and measure")
+	if header != "| | `Fenced` | `Plain` | redsync |" || len(rows) != len(sources) {
+		t.Fatalf("got %d rows under %q, want %d rows for both modes and redsync", len(rows), header, len(sources))
+	}
+
+	for i, source := range sources {
+		label := cells(rows[i])[0]
+		if !strings.HasPrefix(label, source.label) {
+			t.Fatalf("got the row %q, want %q", label, source.label)
+		}
+
+		want := "| " + label + " |"
+		for _, client := range []string{"quorumlock", "quorumlock Plain", "redsync"} {
+			want += " " + figure(t, results, source.heading, source.column, client) + " |"
+		}
+		checkREADME(t, rows[i], want)
+	}
+}
+
+// figure returns a client's result from the table under heading.
+func figure(t *testing.T, results, heading, column, client string) string {
+	t.Helper()
+	header, rows := tableUnder(t, results, heading)
+	index := slices.Index(cells(header), column)
+	if index < 0 {
+		t.Fatalf("the results for %q have no column %q", heading, column)
+	}
+
+	for _, row := range rows {
+		if values := cells(row); values[0] == client {
+			return values[index]
+		}
+	}
+	return "not measured"
+}
+
+// tableUnder returns the lines of the first table that follows heading.
+func tableUnder(t *testing.T, page, heading string) (header string, rows []string) {
+	t.Helper()
+	_, section, _ := strings.Cut(page, "# "+heading+"\n")
+	table := regexp.MustCompile(`(?m)(^\|.*\n){3,}`).FindString(section)
+	if table == "" {
+		t.Fatalf("found no table under %q", heading)
+	}
+
+	lines := strings.Split(strings.TrimSuffix(table, "\n"), "\n")
+	return lines[0], lines[2:]
+}
+
+func cells(row string) []string { return strings.Split(strings.Trim(row, "| "), " | ") }
+
+// checkREADME fails the test if got, an excerpt from the README, differs from want. With -update, it
+// corrects the README instead.
+func checkREADME(t *testing.T, got, want string) {
+	t.Helper()
+	if got == want {
+		return
+	}
+	if !*update {
+		t.Errorf("README.md is out of date: run go test ./docs -update\n got: %s\nwant: %s", got, want)
+		return
+	}
+
+	corrected := strings.ReplaceAll(read(t, "README.md"), got, want)
+	if err := os.WriteFile(filepath.Join(root, "README.md"), []byte(corrected), 0o600); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// read returns the contents of a file, given its path from the project's root.
+func read(t *testing.T, name string) string {
+	t.Helper()
+	text, err := os.ReadFile(filepath.Join(root, name))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(text)
+}

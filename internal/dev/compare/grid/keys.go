@@ -152,10 +152,12 @@ type watchedMutex struct {
 	expiry time.Duration
 }
 
+// Extend counts the new expiry from the start of the call, as both libraries do.
 func (m watchedMutex) Extend(ctx context.Context) error {
+	began := time.Now()
 	err := m.mutex.Extend(ctx)
 	if err == nil {
-		m.hold.keepFor(m.expiry)
+		m.hold.keepFor(m.expiry - time.Since(began))
 	}
 	return err
 }

@@ -64,7 +64,8 @@ func (p *pipeline) eval(s *schema.PlainScript, key any, args ...any) *redis.Cmd 
 // millis returns ttl as an argument. Most requests have the same TTL, so it is formatted only once.
 func (p *pipeline) millis(ttl time.Duration) any {
 	if ttl != p.ttl || p.ttlText == nil {
-		p.ttl, p.ttlText = ttl, strconv.FormatInt(ttl.Milliseconds(), 10)
+		p.ttl = ttl
+		p.ttlText = strconv.FormatInt(ttl.Milliseconds(), 10)
 	}
 	return p.ttlText
 }
@@ -97,10 +98,12 @@ func (p *pipeline) add(args ...any) *redis.Cmd {
 	free := &p.free[len(args)]
 	var cmd *redis.Cmd
 	if last := len(*free) - 1; last >= 0 {
-		cmd, *free = (*free)[last], (*free)[:last]
+		cmd = (*free)[last]
+		*free = (*free)[:last]
 	} else {
 		cmd = redis.NewCmd(context.Background(), make([]any, len(args))...)
 	}
+
 	copy(cmd.Args(), args)
 	p.commands = append(p.commands, cmd)
 	return cmd
@@ -109,11 +112,16 @@ func (p *pipeline) add(args ...any) *redis.Cmd {
 // send sends the commands, and returns the first error.
 func (p *pipeline) send(l *link) error {
 	ctx := l.node.ctx
-	if login := l.credentials.renewal(ctx); login != nil {
+	login := l.credentials.renewal(ctx)
+
+	// A single command is cheaper than a pipeline.
+	if login == nil && len(p.commands) == 1 {
+		return l.client.Process(ctx, p.commands[0])
+	}
+
+	if login != nil {
 		_ = l.pipe.Process(ctx, login)
 		defer l.confirmLogin(login)
-	} else if len(p.commands) == 1 { // A single command is cheaper than a pipeline.
-		return l.client.Process(ctx, p.commands[0])
 	}
 	_ = l.pipe.BatchProcess(ctx, p.commands...)
 	_, err := l.pipe.Exec(ctx)

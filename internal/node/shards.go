@@ -13,7 +13,6 @@ import (
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/protocol"
-	"github.com/quorumlock/quorumlock/quorum"
 )
 
 // This file limits the failure of a shard to that shard's keys, in Plain mode.
@@ -79,18 +78,16 @@ func randomMissingKey() string { return schema.NoKey + ":" + strconv.FormatUint(
 // trackRejection keeps [Owner.rejectedAt] up to date with the request's reply from a node.
 func (p *pending) trackRejection(node int) {
 	switch {
-	case p.Op == protocol.Grant && !p.twice && nodeerr.IsServerError(p.reply.Err):
-		p.owner.rejectedAt.Or(uint64(quorum.Set(0).With(node)))
-	case p.reply.Vote == protocol.Granted && p.owner.wasRejectedAt(node):
-		p.owner.rejectedAt.And(^uint64(quorum.Set(0).With(node)))
+	case p.Op == protocol.Grant && !p.mayHaveRun && nodeerr.IsServerError(p.reply.Err):
+		p.owner.rejectedAt.add(node)
+	case p.reply.Vote == protocol.Granted && p.owner.rejectedAt.has(node):
+		p.owner.rejectedAt.remove(node)
 	}
 }
-
-func (o *Owner) wasRejectedAt(node int) bool { return quorum.Set(o.rejectedAt.Load()).Has(node) }
 
 // hasNothingToRelease reports whether a release that a working node has rejected can be dropped, because
 // the node rejected its grant too, or its key has expired. Otherwise every call on a failed shard would
 // add a release to the queue.
 func (p *pending) hasNothingToRelease(node int, now clock.Instant) bool {
-	return p.owner.wasRejectedAt(node) || p.expired(now)
+	return p.owner.rejectedAt.has(node) || p.expired(now)
 }

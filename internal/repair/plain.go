@@ -34,7 +34,7 @@ func copyNotes(ctx context.Context, m *members.Members, keys []string) (result R
 
 		free := protocol.Matching(m.Rule.Members(), replies[i], func(r protocol.Reply) bool { return r.Value == "" })
 		free.Each(func(index int) {
-			set := node.NewOwner(string(note.Value), key).Regrant(note.Left, m.Nodes[index].Timeout(), 0, node.GrantOptions{})
+			set := node.NewOwner(string(note.Value), key).Regrant(note.Left, m.Nodes[index].Timeout(), node.NoFence, node.GrantOptions{})
 			writes = append(writes, request{index, set, func(protocol.Reply) {}})
 		})
 		if note.Nodes|free != m.Rule.Members() {

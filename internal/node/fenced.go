@@ -1,0 +1,324 @@
+package node
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
+	"github.com/quorumlock/quorumlock/internal/protocol"
+)
+
+// This file sends a batch in Fenced mode. invocation.go converts requests to script invocations, and reply.go
+// converts the results back. refresh.go reads the node's info, and confirm.go waits for replicas.
+
+// mostTries is how often a batch is sent before the node counts as unavailable.
+const mostTries = 10
+
+// sendFenced sends requests as script invocations, and resends those that need another try, for example
+// after NOSCRIPT.
+func (t *transport) sendFenced(batch []pending) (outage *nodeerr.Error) {
+	for tries := 1; ; tries++ {
+		invocations, noInfo := t.invocationsFor(batch)
+		try := t.early.finish(t.sendInvocations(invocations))
+
+		outage = t.outageOf(try, tries)
+		if outage != nil { // The grants may still be on their way.
+			t.grantsUntil = t.lastDeadline
+		}
+		if outage != nil || noInfo != nil {
+			t.reader.Doubt()
+			return cmp.Or(outage, noInfo)
+		}
+		if !try.again {
+			return nil
+		}
+
+		t.sentAt = clock.Now()
+		if t.wait.late && !t.dropTimedOut(batch) {
+			return nil
+		}
+		t.keepBehindGrants(batch)
+	}
+}
+
+// outageOf returns why the node is unavailable after the given number of tries, or nil. The node's info
+// can reveal an outage that the replies do not show, or explain one better.
+func (t *transport) outageOf(try tryResult, tries int) *nodeerr.Error {
+	status := t.node.VotingStatus()
+	outage := try.outage
+
+	if try.again && tries >= mostTries {
+		// Every eviction changes the meta key, in which case the restart wait is the better explanation.
+		why := &nodeerr.Error{Text: "too many retries: the server's script cache or quorumlock:meta key keeps changing"}
+		outage = cmp.Or(status.waitError(t.node.clock.shown()), why).AsOutage()
+	}
+
+	isReachable := outage == nil || nodeerr.MayBeReplaced(outage)
+	if why := status.replaced(); isReachable && why != nil {
+		outage = why.AsOutage()
+	}
+	if status.IsWrongServer() && nodeerr.MayBeReplaced(outage) {
+		outage = status.Excluded.AsOutage() // This is not a failover: the address also routes to replicas.
+	}
+	return outage
+}
+
+// dropTimedOut fails the requests in a late batch that no holder is waiting for, and reports
+// whether any requests remain to be resent. On a slow link, every retry of a grant would arrive
+// after its deadline.
+func (t *transport) dropTimedOut(batch []pending) (left bool) {
+	for i := range batch {
+		p := &batch[i]
+		if !p.answered && !p.waits(t.sentAt) {
+			p.fail(nodeerr.Timeout(t.cfg.Timeout))
+		}
+		left = left || !p.answered
+	}
+	return left
+}
+
+// invocationsFor packs a batch's unanswered requests into as few invocations as possible. If the
+// requests depend on the node's info, it may read the info first; see checkInfo. outage is set if the node
+// was unavailable for that.
+func (t *transport) invocationsFor(batch []pending) (invocations []invocation, outage *nodeerr.Error) {
+	sorted := t.sortRequests(batch)
+	invocations = t.appendInvocations(t.invocations[:0], sorted[atFirst])
+
+	hasGrants := len(sorted[atGrant]) > 0 || t.early.hasGrants
+	t.status = t.node.VotingStatus()
+	t.rechecks = false
+	t.reader.forLocks = hasGrants || slices.ContainsFunc(sorted[atHold], keepsLock)
+
+	// The info is also how a client detects that the node has lost its data, has resumed granting, or
+	// has a different configuration.
+	needsInfo := hasGrants || len(sorted[atHold]) > 0 || t.watchesInfo || t.status.Meta == ""
+	if needsInfo {
+		due, failed := t.planInfoCheck(slices.ContainsFunc(sorted[atHold], isRepair))
+		t.status = t.node.VotingStatus()
+		t.rechecks = due == byRecheck
+		if due == byScript {
+			invocations = append(invocations, invocation{script: &infoScript})
+		}
+
+		sorted[atGrant] = t.admit(sorted[atGrant], failed)
+		sorted[atHold] = t.admit(sorted[atHold], failed)
+		if failed != nil && failed.Unavailable {
+			outage = failed
+		}
+	}
+
+	for _, requests := range sorted[atGrant:] {
+		invocations = t.appendInvocations(invocations, requests)
+	}
+	t.invocations = invocations
+	return invocations, outage
+}
+
+func keepsLock(p *pending) bool { return p.Op == protocol.Extend || p.Op == protocol.Detach }
+
+func isRepair(p *pending) bool { return p.Op == repair }
+
+// planInfoCheck is [transport.checkInfo] for the pipeline that is about to be sent.
+func (t *transport) planInfoCheck(hasRepair bool) (due infoCheck, failed *nodeerr.Error) {
+	due, failed = t.checkInfo()
+	if failed == nil && t.leaveSuspect() { // The new connection may lead to another server.
+		due, failed = t.checkInfo()
+	}
+
+	// Nothing undoes a repair, so it must not write before the result of the check is known.
+	if due == byRecheck && hasRepair {
+		due = byScript
+	}
+	if due != noCheck {
+		t.reader.askedAt = t.sentAt
+	}
+	return due, failed
+}
+
+// admit returns the requests that may be sent, and fails the others. noInfo is the reason why the node's
+// info could not be read, or nil.
+func (t *transport) admit(requests []*pending, noInfo *nodeerr.Error) []*pending {
+	for _, p := range requests {
+		var why *nodeerr.Error
+		switch {
+		case p.Op.Grants():
+			why = cmp.Or(noInfo, t.holdsBack(p.Request))
+		case p.Op == repair: // It may have been planned for another configuration.
+			why = cmp.Or(noInfo, t.status.refuses(p.Request))
+		case noInfo != nil && noInfo.Unavailable: // A node that is merely not granting locks still serves holders.
+			why = noInfo
+		}
+		if why != nil {
+			p.fail(why)
+		}
+	}
+	return slices.DeleteFunc(requests, func(p *pending) bool { return p.answered })
+}
+
+// holdsBack returns the reason why a grant must not be sent, or nil. Either its vote would not
+// count, or it is too early to regrant the key to its holder (R6).
+func (t *transport) holdsBack(grant *Request) *nodeerr.Error {
+	if why := t.status.refuses(grant); why != nil || grant.Op != protocol.Regrant {
+		return why
+	}
+	if shown := t.node.clock.shown(); shown.Sub(t.status.WaitBegan) < protocol.RegrantAfter(grant.ttl) {
+		return t.status.waitError(shown)
+	}
+	return nil
+}
+
+// sendInvocations sends invocations in one pipeline and reads their replies.
+func (t *transport) sendInvocations(invocations []invocation) tryResult {
+	rechecksEarlyGrants := t.rechecks && t.early.hasGrants
+	if len(invocations) == 0 && !rechecksEarlyGrants {
+		return tryResult{}
+	}
+
+	confirms := t.needsConfirmation(invocations)
+	login := t.credentials.renewal(t.node.ctx)
+	if login != nil {
+		// A rejected login replaces the connection, which confirm may still need.
+		defer t.confirmLogin(login)
+	}
+
+	checks, err := t.execute(invocations, login, confirms)
+	try := t.readInvocations(invocations, err, t.early.result.lacksScript)
+
+	// The votes are provisional. Either check takes them back if the node has changed (R6, R12).
+	if confirms && !t.confirm(checks.confirmation, &try) {
+		takeBackVotes(invocations)
+	}
+	if t.rechecks && !t.readRecheck(checks.recheck, &try) {
+		takeBackVotes(invocations)
+	}
+	return try
+}
+
+// voteChecks are the commands at the end of a pipeline that show whether its votes count.
+type voteChecks struct {
+	confirmation confirmation
+	recheck      recheck
+}
+
+// execute sends login, unless it is nil, the invocations and their checks in one round trip. It leaves
+// each result in its command, and returns the first error.
+func (t *transport) execute(invocations []invocation, login *redis.Cmd, confirms bool) (voteChecks, error) {
+	ctx := t.node.ctx
+	t.args = t.args[:0]
+	for i := range invocations {
+		invocations[i].cmd = t.command(&invocations[i])
+	}
+
+	// A single command is cheaper than a pipeline.
+	hasOtherCommands := login != nil || confirms || t.rechecks
+	if len(invocations) == 1 && !hasOtherCommands {
+		return voteChecks{}, t.client.Process(ctx, invocations[0].cmd)
+	}
+
+	if login != nil {
+		_ = t.pipe.Process(ctx, login)
+	}
+	for i := range invocations {
+		_ = t.pipe.Process(ctx, invocations[i].cmd)
+	}
+
+	var checks voteChecks
+	if confirms {
+		checks.confirmation = t.appendConfirmation(t.pipe, invocations)
+	}
+	if t.rechecks {
+		checks.recheck = t.appendRecheck(t.pipe)
+	}
+
+	_, err := t.pipe.Exec(ctx)
+	return checks, err
+}
+
+// readInvocations answers the requests of invocations that have been executed, except for those that must
+// be resent. sendErr is the error from execute, and lackedScript is set if an earlier invocation of the
+// batch has failed with NOSCRIPT.
+func (t *transport) readInvocations(invocations []invocation, sendErr error, lackedScript bool) tryResult {
+	try := tryResult{again: lackedScript, lacksScript: lackedScript}
+	for i := range invocations {
+		inv := &invocations[i]
+		result, err := inv.cmd.Result()
+
+		switch {
+		case sendErr != nil && err == nil && result == nil:
+			// The connection could not be opened, so the command was never sent.
+			try.outage = nodeerr.Explain(sendErr, t.cfg.Timeout)
+			inv.fail(try.outage)
+
+		case err == nil && try.lacksScript:
+			// This invocation overtook one whose script was missing. Resending both restores their order.
+			for _, p := range inv.requests {
+				p.mayHaveRun = true
+			}
+
+		case err == nil:
+			resend, malformed := t.readResult(inv)
+			try.again = try.again || resend
+			if malformed != nil {
+				try.outage = malformed
+			}
+
+		case redis.HasErrorPrefix(err, "NOSCRIPT"):
+			// The server may have restarted behind a proxy that kept the connection open.
+			clear(t.loaded)
+			t.node.infoAsked.Store(true)
+			try.lacksScript = true
+			try.again = true
+
+		case len(inv.requests) > 1 && refusesRequest(err):
+			// The node rejected one request, and may have executed some of the others. Resend each
+			// request separately.
+			for _, p := range inv.requests {
+				p.alone = true
+			}
+			try.again = true
+
+		default:
+			why := nodeerr.Explain(err, t.cfg.Timeout)
+			t.reader.Doubt()
+			if why.Unavailable {
+				try.outage = why
+			} else if len(inv.requests) == 1 {
+				why = aboutKeys(why, inv.requests[0].owner.keys)
+			}
+			inv.fail(why)
+		}
+	}
+	return try
+}
+
+// readResult answers the requests of an invocation whose script has run, unless they must be resent. If
+// the script cannot have returned this result, readResult fails the requests and returns why.
+func (t *transport) readResult(inv *invocation) (resend bool, malformed *nodeerr.Error) {
+	t.loaded[inv.script] = true
+	t.wait.answered = true
+
+	reply, err := inv.cmd.Slice()
+	if err != nil || !inv.script.fits(reply, len(inv.requests)) {
+		malformed = nodeerr.Unexpected(inv.cmd.Val())
+		inv.fail(malformed)
+		return false, malformed
+	}
+	if !inv.script.read(t, inv, reply) {
+		return true, nil
+	}
+
+	for _, p := range inv.requests {
+		p.answered = true
+	}
+	return false, nil
+}
+
+// fail answers all of the invocation's requests with an error.
+func (inv *invocation) fail(why *nodeerr.Error) {
+	for _, p := range inv.requests {
+		p.fail(why)
+	}
+}

@@ -1,0 +1,132 @@
+package node
+
+import (
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/timing"
+)
+
+// This file probes a node until it works again.
+
+// A probe tests a node that is down, is not granting locks, or has unacknowledged releases.
+//
+// The backoff between probes doubles from minBackoff to maxBackoff. While a holder is waiting for
+// the node, it is capped at maxAwaitedBackoff, so that Unlock detects the end of a 1.5 s outage
+// within its 2 s limit.
+const (
+	minBackoff        = 50 * time.Millisecond
+	maxAwaitedBackoff = 300 * time.Millisecond
+	maxBackoff        = 500 * time.Millisecond
+)
+
+// scheduleProbe ensures that probeAt is set if, and only if, the node needs a probe.
+func (s *sender) scheduleProbe(state queueState) {
+	awaitsGranting := s.notGranting != nil && !state.closed
+	if !state.needsProbe && !awaitsGranting {
+		s.probeBackoff = 0
+		s.probeAt = time.Time{}
+		return
+	}
+
+	// During a restart wait, the next probe can be seconds away. That is too late if the node has since
+	// gone down or missed a release.
+	isTooFarOff := state.needsProbe && time.Until(s.probeAt) > 2*maxBackoff
+	if !s.probeAt.IsZero() && !isTooFarOff {
+		return
+	}
+
+	s.probeBackoff = timing.NextBackoff(s.probeBackoff, minBackoff, maxBackoff)
+	if s.queue.isAwaited(clock.Now()) {
+		s.probeBackoff = min(s.probeBackoff, maxAwaitedBackoff)
+	}
+
+	jittered := s.probeBackoff*4/5 + rand.N(s.probeBackoff*2/5) // ±20%
+	pause := max(jittered, s.restartWaitPause(state))
+	s.probeAt = time.Now().Add(min(pause, s.node.connector.UntilLastChance()))
+}
+
+// maxRestartWaitPause is the longest time between two probes of a node in its restart wait.
+const maxRestartWaitPause = 4 * time.Second
+
+// restartWaitPause returns the delay between probes for a node that only needs to finish its
+// restart wait, or 0 for any other node. The node has reported when the wait will end, but an
+// operator can end it early. That usually happens soon or not at all, so the delay grows with the
+// elapsed time.
+func (s *sender) restartWaitPause(state queueState) time.Duration {
+	if state.needsProbe || s.notGranting.RetryAfter == 0 {
+		return 0
+	}
+
+	pause := min(time.Since(s.refusingSince)/2, maxRestartWaitPause)
+	untilReady := s.notGranting.RetryAfter + rand.N(maxBackoff/2) // Jitter staggers the clients.
+	return min(pause-rand.N(pause/4+1), untilReady)
+}
+
+// probe resends the unacknowledged releases, or a [Ping] if there are none. If the node turns out to be
+// working, probe marks it as up once all releases are sent or one has failed.
+func (s *sender) probe() {
+	if s.transport.wait.late {
+		// On a slow node a probe would cost waiting holders a round trip. Their batch serves as the probe.
+		s.queue.requeueRetries(clock.Now())
+		if s.queue.state().waiting > 0 {
+			return
+		}
+	}
+
+	hasAnswered := false
+	for {
+		isWorking, someFailed := s.sendProbe(hasAnswered)
+		if !isWorking {
+			return
+		}
+		hasAnswered = true
+
+		wasDown, isUp := s.queue.markUp(someFailed)
+		if wasDown != nil {
+			s.notifyListener(nil)
+			s.node.cfg.Logger.Info("redlock: node is back", "node", s.node.addr, "down", time.Since(s.downSince).Round(time.Millisecond))
+		}
+		if isUp {
+			return
+		}
+	}
+}
+
+// sendProbe sends one batch of a probe. hasAnswered is set for every batch but the first.
+func (s *sender) sendProbe(hasAnswered bool) (isWorking, someFailed bool) {
+	now := clock.Now()
+	batch, count := s.queue.takeRetries(now, s.limit, hasAnswered)
+	switch {
+	case !hasAnswered && s.node.mayComeFromOneShard(s.node.Down()):
+		batch = append(batch, pending{Request: pingRandomShard()})
+	case len(batch) == 0:
+		// This is not the PING command, which a server with paused writes would still answer.
+		batch = append(batch, pending{Request: Ping()})
+	}
+
+	outage := s.runBatch(now, batch, count)
+	someSucceeded := slices.ContainsFunc(batch, func(p pending) bool { return p.reply.Err == nil })
+	someFailed = slices.ContainsFunc(batch, func(p pending) bool { return p.reply.Err != nil })
+
+	// A Fenced node must have executed a request. In Plain mode, every release may be for a failed shard.
+	return outage == nil && (someSucceeded || s.node.cfg.Plain), someFailed
+}
+
+// probeWhileClosing resends the unacknowledged releases of a closed queue. If Close is still
+// waiting for this node, it backs off and then reports whether to try again.
+func (s *sender) probeWhileClosing() bool {
+	s.probe()
+	if !s.queue.isAwaited(clock.Now()) {
+		return false
+	}
+
+	select {
+	case <-time.After(minBackoff):
+	case <-s.queue.hurry: // This field is immutable once the queue is closed.
+	case <-s.node.ctx.Done():
+	}
+	return s.queue.isAwaited(clock.Now())
+}

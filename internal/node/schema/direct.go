@@ -26,12 +26,17 @@ func ReadReports(ctx context.Context, client redis.Scripter, prefix string) (str
 // node. It fails if the server's meta key no longer matches info, or if the Redis user lacks write
 // access to any of the keys. An empty value deletes nothing, and only tests that permission.
 func DeleteValues(ctx context.Context, client redis.Scripter, info Info, values map[string]protocol.Value) error {
-	keys, args := []string{MetaKey}, []any{info.Meta, int64(math.MaxInt64)}
+	const noDeadline int64 = math.MaxInt64
+	keys := []string{MetaKey}
+	args := []any{info.Meta, noDeadline}
 	for key, value := range values {
-		keys, args = append(keys, key), append(args, string(value), "", 0, "")
+		keys = append(keys, key)
+		args = append(args, string(value), "", 0, "")
 	}
+
 	reply, err := client.Eval(ctx, RepairSource, keys, args...).Slice()
-	if metaHasChanged := len(reply) == 1 && reply[0] == "meta"; metaHasChanged {
+	metaHasChanged := len(reply) == 1 && reply[0] == "meta"
+	if metaHasChanged {
 		return &nodeerr.Error{Text: "the node's settings changed during the operation: try again"}
 	}
 	return err

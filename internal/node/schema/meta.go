@@ -47,11 +47,13 @@ func ParseMeta(value string) (Meta, bool) {
 	if match == nil {
 		return Meta{}, false
 	}
+
 	text := func(name string) string { return match[metaForm.SubexpIndex(name)] }
 	number := func(name string) int64 {
 		n, _ := strconv.ParseInt(text(name), 10, 64) // An omitted field is 0.
 		return n
 	}
+
 	m := Meta{
 		Ready:   time.UnixMicro(number("ready")),
 		Longest: time.Duration(number("longest")) * time.Millisecond,
@@ -73,10 +75,12 @@ func ParseMeta(value string) (Meta, bool) {
 
 // String returns the value in its stored form.
 func (m Meta) String() string {
-	s, durable := m.Settings, 0
+	s := m.Settings
+	durable := 0
 	if m.Durable {
 		durable = 1
 	}
+
 	value := fmt.Sprintf("%016d %d %d %d %s %d %s %s", m.Ready.UnixMicro(), m.Longest.Milliseconds(),
 		s.MaxTTL.Milliseconds(), s.Nodes, cmp.Or(s.Deployment, "-"), durable, m.Run, m.History)
 	if s.Replicas > 0 {

@@ -67,8 +67,12 @@ func (r *Reader) Parse(reply []any) (Info, error) {
 	return info, err
 }
 
-func (r *Reader) remember(info Info) { r.viaClient, r.isRoutine = info.viaClient, !info.Unstored }
+func (r *Reader) remember(info Info) {
+	r.viaClient = info.viaClient
+	r.isRoutine = !info.Unstored
+}
 
+// read runs the script. If the script cannot call INFO, read calls it and passes its output to the script.
 func (r *Reader) read(ctx context.Context, client redis.Cmdable, s Settings, u Update, isCached bool) (Info, error) {
 	if !r.viaClient {
 		info, err := evalInfo(ctx, client, r.arguments(s, u, ""), isCached)
@@ -76,10 +80,12 @@ func (r *Reader) read(ctx context.Context, client redis.Cmdable, s Settings, u U
 			return info, err
 		}
 	}
+
 	text, refused := client.Info(ctx).Result()
 	if refused != nil && !nodeerr.IsServerError(refused) {
 		return Info{}, refused
 	}
+
 	info, err := evalInfo(ctx, client, r.arguments(s, u, text), isCached)
 	switch {
 	case refused != nil:
@@ -95,14 +101,17 @@ func (r *Reader) read(ctx context.Context, client redis.Cmdable, s Settings, u U
 // arguments returns the script's arguments. text is the INFO output, if the script cannot call INFO
 // itself.
 func (r *Reader) arguments(s Settings, u Update, text string) []any {
-	flag := 0
+	storesSettings := 0
 	if u.Settings {
-		flag = 1
+		storesSettings = 1
 	}
 	if u.Nodes == "" {
-		u.From, u.Nodes = "", rand.Text()
+		// Offer an ID, which the node stores only if it has none.
+		u.From = ""
+		u.Nodes = rand.Text()
 	}
-	settings := fmt.Sprintf("%d %d %s %d %d %s %s", s.MaxTTL.Milliseconds(), s.Nodes, cmp.Or(s.Deployment, "-"), flag, s.Replicas, u.Unsaved, u.UnsavedFrom)
+
+	settings := fmt.Sprintf("%d %d %s %d %d %s %s", s.MaxTTL.Milliseconds(), s.Nodes, cmp.Or(s.Deployment, "-"), storesSettings, s.Replicas, u.Unsaved, u.UnsavedFrom)
 	if r.isRoutine {
 		settings = "routine " + settings
 	}
@@ -123,6 +132,7 @@ func evalInfo(ctx context.Context, client redis.Scripter, args []any, isCached b
 	if !isCached || redis.HasErrorPrefix(cmd.Err(), "NOSCRIPT") || redis.HasErrorPrefix(cmd.Err(), "unknown command") {
 		cmd = client.Eval(ctx, InfoSource, infoKeys, args...)
 	}
+
 	reply, err := cmd.Slice()
 	if err != nil {
 		return Info{}, err

@@ -32,10 +32,12 @@ func Replicated(ctx context.Context, client *redis.Client, want int) (int, error
 	if want == 0 {
 		return 0, nil
 	}
+
 	pipe := client.Pipeline()
 	pipe.Eval(ctx, TouchSource, nil)
 	wait := redis.NewIntCmd(ctx, "WAIT", want, max(1, client.Options().ReadTimeout.Milliseconds()/2))
 	_ = pipe.Process(ctx, wait)
+
 	_, err := pipe.Exec(ctx)
 	return int(wait.Val()), err
 }

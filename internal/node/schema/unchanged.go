@@ -44,6 +44,7 @@ func (i *Info) MatchesINFO(text []byte) bool {
 	if string(f.maxMemory) == "0" || string(f.policy) == "noeviction" || string(f.policy) == "-" {
 		f.policy = nil
 	}
+
 	lostFile := !i.NoFile && string(f.hasFile) == "0"
 	sameEvents := string(bytes.Join(f.events[:], []byte(" "))) == i.Events
 	return string(f.run) == i.Run && string(f.role) == i.Role && string(f.policy) == i.Evicts && sameEvents && !lostFile

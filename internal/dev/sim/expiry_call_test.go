@@ -24,7 +24,7 @@ type expiryCall struct {
 	ttl     time.Duration // the longest that a request would keep the key without an expiry
 
 	// These hooks aim faults at the call.
-	beforeRequest, beforeEnd func()
+	beforeRequest, beforeOvertaken, beforeEnd func()
 
 	stateMu sync.Mutex
 	current expiryState // guarded by stateMu
@@ -55,6 +55,7 @@ func (s expiryState) expiry() expiry { return s.expiries[len(s.expiries)-1] }
 func (p *process) newExpiryCall(key string, r *rand.Rand) *expiryCall {
 	c := &expiryCall{process: p, r: r, key: key, began: p.now(), ttl: p.cfg.TTL}
 	c.beforeRequest = func() {}
+	c.beforeOvertaken = func() {}
 	c.beforeEnd = func() {}
 	c.current.expiries = []expiry{{from: c.began, by: c.began + time.Hour, length: c.drawExpiry()}}
 	if r.IntN(5) == 0 {
@@ -97,6 +98,11 @@ func (c *expiryCall) runWithTraps(exits bool) {
 			c.setTrap(n, passes, &traps)
 		}
 	}
+	c.beforeOvertaken = func() {
+		for _, n := range c.nodes {
+			c.setTrap(n, 0, &traps)
+		}
+	}
 	c.run()
 	if !exits {
 		return
@@ -125,6 +131,8 @@ func (c *expiryCall) setTrap(n *memory.Node, passes int, running *sync.WaitGroup
 		case connection := <-sprung: // The request is still on its way.
 			c.count(&c.tally.late)
 			c.disturbConnection(n, connection, fault, lasts)
+			time.Sleep(usualTrip)
+			c.check() // The next renewal would hide any damage.
 		case <-time.After(c.maxTTL / 2):
 		}
 	})
@@ -187,8 +195,11 @@ func (c *expiryCall) use(lease *redlock.Lease) {
 
 	for range c.r.IntN(5) {
 		c.pause()
-		pick(c.r, c.extendFor, c.extendFor, c.extendFor, c.extendFor, c.extend, c.watch)(lease)
+		pick(c.r, c.moveExpiry, c.moveExpiry, c.moveExpiry, c.moveExpiry, c.extend, c.watch)(lease)
 		c.check()
+	}
+	if c.r.IntN(8) == 0 {
+		c.overtake(lease)
 	}
 	if c.r.IntN(12) == 0 {
 		c.force()
@@ -217,15 +228,26 @@ func (e expiry) keptUntil() time.Duration {
 
 func (e expiry) validUntil() time.Duration {
 	const margin = 250 * time.Millisecond
-	return e.from + e.length - clock.Drift(e.length) - margin
+	stored := e.length.Truncate(time.Millisecond)
+	return e.from + stored - clock.Drift(stored) - margin
 }
 
+// overtake moves the expiry far ahead while an earlier request may still be on its way.
+func (c *expiryCall) overtake(lease *redlock.Lease) {
+	c.beforeOvertaken()
+	c.moveExpiry(lease)
+	c.extendFor(lease, time.Hour)
+	time.Sleep(c.maxTTL)
+}
+
+func (c *expiryCall) moveExpiry(lease *redlock.Lease) { c.extendFor(lease, c.drawExpiry()) }
+
 // extendFor moves the expiry in either direction. Until it succeeds, only the earlier of the two holds.
-func (c *expiryCall) extendFor(lease *redlock.Lease) {
+func (c *expiryCall) extendFor(lease *redlock.Lease, length time.Duration) {
 	if lease.Err() != nil {
 		return
 	}
-	next := expiry{from: c.now(), by: c.now(), length: c.drawExpiry()}
+	next := expiry{from: c.now(), by: c.now(), length: length}
 	before := c.state().expiry()
 	shortens := max(next.length, lease.TTL()) < before.by+before.length-c.now()
 	c.note("%s: ExtendFor(%v)", c.key, next.length)

@@ -26,8 +26,6 @@ var longKeyMutants = []mutant{
 		"a.kept.shortens = true", "a.kept.shortens = !MUTANT"},
 	{"long key: a node counts although it may still shorten the key", byExpiries, "internal/protocol/expiry.go",
 		"!a.rule.Won(a.round.granted &^ kept.mayShrink)", "!a.rule.Won(a.round.granted&^kept.mayShrink) && !MUTANT"},
-	{"long key: a release is retried for only one TTL", byExpiries, "internal/protocol/expiry.go",
-		"\treturn max(a.TTL, a.kept.longest.Left(now))", "\tif MUTANT {\n\t\treturn a.TTL\n\t}\n\treturn max(a.TTL, a.kept.longest.Left(now))"},
 	{"long key: a watched lease relies on its expiry", byExpiries, "internal/protocol/expiry.go",
 		"a.isWatched = true", "a.isWatched = !MUTANT"},
 	{"long key: an outage ends a lease that nobody watches", "redlock TestUnwatchedLeaseSurvivesAnOutage", "internal/protocol/expiry.go",

@@ -5,9 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
@@ -26,8 +28,9 @@ import (
 //
 // A Plain lock whose expiry exceeds the TTL takes two round trips. Unless [Lease.Context] or
 // [Lease.Done] is called, as it is by [Locker.Do], its lease survives an outage and may be left to expire.
-// All such leases of a Locker share ten renewals per second. One that gets none is lost after four fifths
-// of d, to allow for clock drift.
+// All such leases of a Locker share ten renewals per second. One that gets none can still be extended or
+// unlocked until its expiry, but to allow for clock drift, checking it with a method such as [Lease.Err]
+// after four fifths of d reports it as lost.
 func (l *Locker) WithExpiry(d time.Duration) *Locker {
 	s := l.settings
 	s.expiry = d
@@ -72,7 +75,7 @@ func (lease *Lease) setExpiry(d time.Duration) {
 	a := lease.attempt
 	now := a.lockNow()
 	defer a.unlockMu()
-	if lease.errAt(now) != nil {
+	if lease.errBeforeRequest(now) != nil {
 		return
 	}
 
@@ -94,4 +97,28 @@ func endingOf(p *protocol.Params) *ending {
 // keyOutlastsTTL reports whether an expiry may keep the key for more than another TTL. mu must be held.
 func (a *attempt) keyOutlastsTTL(now clock.Instant) bool {
 	return a.machine.LongestKeyTTL(now) > a.machine.TTL
+}
+
+// awaitLateGrants delays Close briefly if a healthy node has yet to answer the grant of a long lock. The
+// expiry follows that answer, so a program that locks and exits would leave it on a bare majority.
+func (c *core) awaitLateGrants() {
+	limit := clock.Window{Start: clock.Now(), Length: 250 * time.Millisecond}
+	for _, a := range c.attempts() {
+		for a.expectsLateGrant() && limit.Left(clock.Now()) > 0 {
+			time.Sleep(time.Millisecond)
+		}
+	}
+}
+
+func (a *attempt) expectsLateGrant() bool {
+	now := a.lockNow()
+	defer a.unlockMu()
+	if a.machine.State != protocol.Held || !a.keyOutlastsTTL(now) {
+		return false
+	}
+
+	grant := a.machine.Grant()
+	return slices.ContainsFunc(a.members.Voters, func(n *node.Node) bool {
+		return grant.Unheard().Has(n.Index) && mayStillAnswer(n, now, grant.Age(now))
+	})
 }

@@ -308,3 +308,67 @@ func TestJobWithExpiryGivesUpWithinATTL(t *testing.T) {
 		}
 	})
 }
+
+// A lease that the budget has not renewed can be extended or unlocked until its expiry, if the nodes have its
+// key. It cannot be called valid without asking them, and costs nothing more if it is left to expire.
+func TestUnrenewedLeaseLastsUntilItsExpiry(t *testing.T) {
+	withLongExpiryOn(t, 1, func(s longScene) {
+		s.locker = s.locker.WithExpiry(20 * time.Second)
+		s.lockMany(400)
+		time.Sleep(200 * time.Millisecond)
+		lock := func(key string) *redlock.Lease { return mustLock(s.T, s.locker, key) }
+		extended, unlocked, deleted, checked := lock("k"), lock("unlocked"), lock("deleted"), lock("checked")
+
+		time.Sleep(19 * time.Second)
+		s.nodes[0].Del("deleted")
+		testutil.Must(s, errors.Join(extended.ExtendFor(s.Context(), time.Hour), extended.Err(), unlocked.Unlock(s.Context())))
+		for i, err := range []error{deleted.Unlock(s.Context()), checked.Err(), checked.Extend(s.Context())} {
+			if !errors.Is(err, redlock.ErrLost) {
+				s.Errorf("call %d returned %v", i, err)
+			}
+		}
+
+		// Only the leases that were renewed within the last TTL have to delete their keys.
+		if sent := s.paths[0].commandsDuring(func() { time.Sleep(2 * time.Second) }); sent > 120 {
+			s.Errorf("got %d commands at the expiry", sent)
+		}
+	})
+}
+
+// A program that locks and exits leaves the expiry on every node, and not only on the fastest majority.
+func TestLockAndCloseStoresTheExpiryEverywhere(t *testing.T) {
+	withLongExpiryOn(t, 3, func(s longScene) {
+		s.paths[2].Slow(10*time.Millisecond, 0)
+		mustLock(s.T, s.locker, "k")
+		testutil.Must(s, s.locker.Close())
+
+		s.nodes = s.nodes[2:]
+		s.wantKeyFor(longExpiry-time.Second, longExpiry)
+	})
+}
+
+// Close does not report the end of a job as unrecorded once the nodes have caught up.
+func TestCloseKnowsThatAJobsEndWasRecorded(t *testing.T) {
+	withLongExpiry(t, func(s longScene) {
+		testutil.Must(s, s.locker.Once(s.Context(), "k", 5*time.Minute, func(context.Context) error {
+			s.failFor(memory.Cut, time.Minute)
+			return nil
+		}))
+		time.Sleep(2 * time.Minute)
+		testutil.Must(s, s.locker.Close())
+	})
+}
+
+// Close also waits for a minority that has a long key, or two brief outages could add up to a majority.
+func TestCloseWaitsForAMinorityWithALongKey(t *testing.T) {
+	withLongExpiryOn(t, 3, func(s longScene) {
+		lease := mustLock(s.T, s.locker, "k")
+		time.Sleep(100 * time.Millisecond)
+		s.nodes = s.nodes[:1]
+		s.failFor(memory.Cut, time.Second)
+		mustUnlock(s.T, lease)
+
+		testutil.Must(s, s.locker.Close())
+		s.wantKeyFor(0, 0)
+	})
+}

@@ -68,7 +68,7 @@ func (lease *Lease) beginFinish(e *ending, patience protocol.Patience) (decided 
 	now := a.lockNow()
 	defer a.unlockMu()
 
-	if err := lease.errAt(now); err != nil {
+	if err := lease.errBeforeRequest(now); err != nil {
 		freesKeptKey := a.ending.kind == keepUntilExpiry && e.kind == deleteFromNodes
 		switch {
 		case freesKeptKey && err == ErrLost:

@@ -16,7 +16,9 @@ import (
 //  2. A renewal never shortens a key, unless SetExpiry has just moved the expiry earlier. A node that has
 //     left such a request unanswered never again counts for more than the TTL (R7).
 //  3. A holder that is watching its lease is told within a TTL if renewals fail (R8). Any other lease is
-//     valid for as long as a majority keeps its key, less drift.
+//     valid for as long as a majority keeps its key, less drift. Until the expiry itself, the nodes
+//     almost certainly still have the key, so such a lease is not lost unless its holder asks whether it
+//     is valid. A renewal or release that finds the key on a majority proves that it was held all along.
 
 // keptKey is the extra state of a lease whose key the nodes keep until its expiry.
 type keptKey struct {
@@ -24,6 +26,7 @@ type keptKey struct {
 	isStored   bool         // a majority has confirmed the current expiry
 	shortens   bool         // the expiry has moved earlier, and no majority has answered since
 	mayShrink  quorum.Set   // the nodes that have reported [Reply.MayShrink]
+	confirmed  clock.Window // closes at the last long expiry that a majority has confirmed, ignoring drift
 	longest    clock.Window // closes at the latest expiry that any node was sent
 }
 
@@ -104,6 +107,16 @@ func (a *Attempt) Watch(now clock.Instant) {
 	a.shrinkWindow(now, validityWindow(now.Add(-age), a.TTL))
 }
 
+// Renewable returns how much longer a held lease can be renewed or released. It exceeds [Attempt.Usable]
+// only by the allowance for drift before an expiry that nobody is watching.
+func (a *Attempt) Renewable(now clock.Instant) time.Duration {
+	usable := a.Usable(now)
+	if a.kept == nil || a.isWatched {
+		return usable
+	}
+	return max(usable, min(a.kept.confirmed.Left(now), a.holding.Left(now)))
+}
+
 // ReliesOnExpiry reports whether the lease stays valid without renewals, which then serve only to notice
 // a deleted key and to restore it on a restarted node.
 func (a *Attempt) ReliesOnExpiry() bool {
@@ -117,6 +130,13 @@ func (a *Attempt) WasLeftToExpire(at clock.Instant) bool {
 		return false
 	}
 	return a.HeldTooLong(at) || (a.ReliesOnExpiry() && a.window.Left(at) == 0)
+}
+
+// KeyOutlivesExpiry reports whether a lease has reached its expiry, but a node may keep its key for longer.
+// That is the case after a recent renewal, which lasts for at least a TTL, or if the expiry was moved earlier.
+func (a *Attempt) KeyOutlivesExpiry(now clock.Instant) bool {
+	expiresOnTime := a.ReliesOnExpiry() && a.window.Left(now) == 0 && a.kept.longest.Left(now) == 0
+	return a.HeldTooLong(now) && !expiresOnTime
 }
 
 // hasLongExpiry reports whether the nodes must keep the key for longer than a grant lasts.
@@ -148,5 +168,9 @@ func (a *Attempt) confirmExpiry() time.Duration {
 	if a.isWatched {
 		return a.TTL
 	}
-	return a.KeyTTL(a.round.time.Start)
+	ttl := a.KeyTTL(a.round.time.Start)
+	if a.hasLongExpiry() {
+		kept.confirmed = clock.Window{Start: a.round.time.Start, Length: ttl}
+	}
+	return ttl
 }

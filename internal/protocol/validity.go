@@ -68,10 +68,19 @@ func SurvivableOutage(ttl time.Duration) time.Duration {
 	return max(0, min(ttl/2, ttl*3/5-time.Second))
 }
 
-// expire marks a held lease as lost if its window has closed or its holder has reached MaxHold, and
+// Verify ends a held lease unless it is valid now. Call it before the holder is told that it is.
+func (a *Attempt) Verify(now clock.Instant) (out Effects) {
+	a.expire(&out, now)
+	if a.State == Held && a.Usable(now) == 0 {
+		a.lose(&out)
+	}
+	return out
+}
+
+// expire marks a held lease as lost if it is too late to renew it or its holder has reached MaxHold, and
 // reports whether it did so. Every event runs this check first.
 func (a *Attempt) expire(out *Effects, now clock.Instant) bool {
-	if a.State != Held || a.Usable(now) > 0 {
+	if a.State != Held || a.Renewable(now) > 0 {
 		return false
 	}
 

@@ -29,7 +29,7 @@ var longKeyMutants = []mutant{
 	{"long key: a watched lease relies on its expiry", byExpiries, "internal/protocol/expiry.go",
 		"a.isWatched = true", "a.isWatched = !MUTANT"},
 	{"long key: an outage ends a lease that nobody watches", "redlock TestUnwatchedLeaseSurvivesAnOutage", "internal/protocol/expiry.go",
-		"\treturn a.KeyTTL(a.round.time.Start)", "\tif MUTANT {\n\t\treturn a.TTL\n\t}\n\treturn a.KeyTTL(a.round.time.Start)"},
+		"\tttl := a.KeyTTL(a.round.time.Start)", "\tif MUTANT {\n\t\treturn a.TTL\n\t}\n\tttl := a.KeyTTL(a.round.time.Start)"},
 	{"long key: the end of a job is not retained", "redlock TestJobWithExpiryIsDueAfterAnOutage", "redlock/once.go",
 		"if !a.keyOutlastsTTL(now) {", "if !a.keyOutlastsTTL(now) || MUTANT {"},
 }

@@ -19,6 +19,9 @@ import (
 func (t *transport) readCommands(sendErr error) (try tryResult) {
 	for i := range t.plainSent {
 		c := &t.plainSent[i]
+		if c.Op == protocol.Regrant { // The refusal of the first grant may have been read since this was sent.
+			c.owner.grantsAt.add(t.node.Index)
+		}
 
 		// A grant that has succeeded does not need the results of its scripts.
 		if t.plain.missedScript(c.main, c.holder, c.turn) && !c.isGranted() {

@@ -64,9 +64,7 @@ func (n *Node) addWarning(text string) {
 
 // routingOf probes a node that has just been checked.
 func routingOf(ctx context.Context, h members.Health, keys []string) routing {
-	why, _ := errors.AsType[*nodeerr.Error](h.Err)
-	isUnreachable := why != nil && why.Unavailable && !nodeerr.IsServerError(why)
-
+	isUnreachable := isUnavailable(h.Err) && !nodeerr.IsServerError(h.Err)
 	switch {
 	case isUnreachable || access.Indirect(h.Addr):
 		return direct

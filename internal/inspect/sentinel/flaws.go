@@ -70,10 +70,13 @@ func (g Snapshot) Obstacle(replicas int) error {
 	for _, f := range g.Flaws() {
 		if f.Effect == Blocks && f.Successor == nil {
 			return f
-		} else if f.Effect == Sidelines {
-			obstacle, usable = f, usable-1
+		}
+		if f.Effect == Sidelines {
+			obstacle = f
+			usable--
 		}
 	}
+
 	if usable >= replicas {
 		return nil
 	}
@@ -81,46 +84,107 @@ func (g Snapshot) Obstacle(replicas int) error {
 }
 
 // Flaws returns all flaws of the group.
-func (g Snapshot) Flaws() (all []*Flaw) {
-	// add lists f, unless it is nil. It has its effect only if it applies to the current roles.
-	add := func(f *Flaw, check string, effect Effect, applies bool, why string) {
-		if f == nil {
-			return
-		}
-		if f.Check, f.Why = check, why; applies && g.Servers[0].isMaster() {
-			f.Effect = effect
-		}
-		all = append(all, f)
-	}
-	const noFailover, refused = "the Sentinels may be unable to replace a master that fails", "redlock failover refuses to replace the master"
-	add(g.checkPriorities(), "sentinel", Blocks, true, noFailover)
+func (g Snapshot) Flaws() []*Flaw {
+	l := flawList{Snapshot: g}
+	l.add(g.checkPriorities(), "sentinel", Blocks, noFailover)
+
 	for i, s := range g.Servers {
 		if i == 0 {
-			isCutOff := slices.ContainsFunc(g.Views, func(v View) bool { return !v.Master.Reachable() })
-			add(s.checkMonitoring(), "sentinel", Blocks, isCutOff, noFailover)
-			add(s.checkSentinelPasswords(g.Views), "sentinel", Blocks, true, noFailover)
+			l.addOfMaster(s)
+			l.addOfRoleChange(s)
 		} else {
-			add(cmp.Or(s.checkMonitoring(), s.checkSentinelLogin(g.Servers[0])), "sentinel", Sidelines, s.Connected, noFailover)
-			add(s.checkReplication(g.Servers[0]), "replication", Sidelines, !s.Connected, "a replica that is rejected cannot confirm writes, and waiting does not help")
-			add(s.checkCopy(), "replication", BlocksPlanned, s.Connected, refused)
-		}
-		if i > 0 && !s.isExcluded() {
-			const noLocks = "locking stops if this server is promoted, because Redis replicates neither users nor settings"
-			add(s.checkClients(g.Servers[0]), "promotion", Blocks, g.isPreferred(s), noLocks)
-			add(g.checkLimits(s), "promotion", Blocks, g.isPreferred(s), noLocks)
-		}
-		add(s.checkPromotion(), "promotion", Blocks, g.isPreferred(s), "Sentinel ignores the server's errors, so it cannot replace a failed master with this server and does not say why")
-		add(s.checkRenamed(), "promotion", Warns, true, "without one, a promotion fails silently; Sentinel does not reveal which names it knows, so this warning remains even if sentinel.conf is correct")
-		add(s.checkDemotion(), "promotion", BlocksPlanned, s.Connected, refused)
-		add(s.checkStaleData(), "promotion", BlocksPlanned, i == 0, "redlock failover refuses to replace this server when it is the master")
-		for _, other := range g.Servers {
-			if f := other.checkReplication(s); f != nil && i > 0 && other != s && other.Connected && !s.isExcluded() {
-				f.Successor = s
-				add(f, "replication", Blocks, g.isPreferred(s), "if "+s.Addr+" is promoted, it has a restart wait, and may have too few replicas to grant locks")
-			}
+			l.addOfReplica(s)
+			l.addOfRoleChange(s)
+			l.addOfFollowers(s)
 		}
 	}
-	return all
+	return l.flaws
+}
+
+// These are the consequences that several flaws share.
+const (
+	noFailover        = "the Sentinels may be unable to replace a master that fails"
+	noPlannedFailover = "redlock failover refuses to replace the master"
+	noLocks           = "locking stops if this server is promoted, because Redis replicates neither users nor settings"
+)
+
+// flawList collects the flaws of a snapshot.
+type flawList struct {
+	Snapshot
+	flaws []*Flaw
+}
+
+// add lists f, unless it is nil. While the group has no master, every flaw only warns.
+func (l *flawList) add(f *Flaw, check string, effect Effect, why string) {
+	if f == nil {
+		return
+	}
+
+	f.Check = check
+	f.Why = why
+	if l.Servers[0].isMaster() {
+		f.Effect = effect
+	}
+	l.flaws = append(l.flaws, f)
+}
+
+// when returns e if a flaw applies to the servers' current roles, and otherwise Warns.
+func (e Effect) when(applies bool) Effect {
+	if applies {
+		return e
+	}
+	return Warns
+}
+
+// addOfMaster lists what keeps the Sentinels from monitoring the master.
+func (l *flawList) addOfMaster(s *Server) {
+	isCutOff := slices.ContainsFunc(l.Views, func(v View) bool { return !v.Master.Reachable() })
+	l.add(s.checkMonitoring(), "sentinel", Blocks.when(isCutOff), noFailover)
+	l.add(s.checkSentinelPasswords(l.Views), "sentinel", Blocks, noFailover)
+}
+
+// addOfReplica lists what keeps s from working as a replica, or from serving the master's clients.
+func (l *flawList) addOfReplica(s *Server) {
+	master := l.Servers[0]
+	l.add(cmp.Or(s.checkMonitoring(), s.checkSentinelLogin(master)), "sentinel", Sidelines.when(s.Connected), noFailover)
+	l.add(s.checkReplication(master), "replication", Sidelines.when(!s.Connected),
+		"a replica that is rejected cannot confirm writes, and waiting does not help")
+	l.add(s.checkCopy(), "replication", BlocksPlanned.when(s.Connected), noPlannedFailover)
+
+	if !s.isExcluded() {
+		l.add(s.checkClients(master), "promotion", Blocks.when(l.isPreferred(s)), noLocks)
+		l.add(l.checkLimits(s), "promotion", Blocks.when(l.isPreferred(s)), noLocks)
+	}
+}
+
+// addOfRoleChange lists what keeps s from being promoted or demoted.
+func (l *flawList) addOfRoleChange(s *Server) {
+	l.add(s.checkPromotion(), "promotion", Blocks.when(l.isPreferred(s)),
+		"Sentinel ignores the server's errors, so it cannot replace a failed master with this server and does not say why")
+	l.add(s.checkRenamed(), "promotion", Warns,
+		"without one, a promotion fails silently; Sentinel does not reveal which names it knows, so this warning remains even if sentinel.conf is correct")
+
+	l.add(s.checkDemotion(), "promotion", BlocksPlanned.when(s.Connected), noPlannedFailover)
+	l.add(s.checkStaleData(), "promotion", BlocksPlanned.when(s == l.Servers[0]),
+		"redlock failover refuses to replace this server when it is the master")
+}
+
+// addOfFollowers lists what would keep the other servers from replicating from s after its promotion.
+func (l *flawList) addOfFollowers(s *Server) {
+	if s.isExcluded() {
+		return
+	}
+
+	for _, other := range l.Servers {
+		if other == s || !other.Connected {
+			continue
+		}
+		if f := other.checkReplication(s); f != nil {
+			f.Successor = s
+			l.add(f, "replication", Blocks.when(l.isPreferred(s)),
+				"if "+s.Addr+" is promoted, it has a restart wait, and may have too few replicas to grant locks")
+		}
+	}
 }
 
 func (s *Server) isMaster() bool { return s.Info["role"] == "master" }
@@ -145,6 +209,7 @@ func (g Snapshot) checkPriorities() *Flaw {
 			}
 		}
 	}
+
 	if len(g.Servers) < 2 || slices.ContainsFunc(g.Servers[1:], func(s *Server) bool { return !s.isExcluded() }) {
 		return nil
 	}
@@ -194,6 +259,7 @@ func (s *Server) checkClients(master *Server) *Flaw {
 	if redis.IsAuthError(s.Err) && master.Info != nil {
 		return &Flaw{Text: s.Addr + " rejects this command's credentials, although the master accepts them", Fix: copyIt}
 	}
+
 	for _, name := range master.clients {
 		u, isKnown := s.users[name]
 		why := u.rejectsClientsOf(master.users[name])
@@ -210,17 +276,25 @@ func (s *Server) checkClients(master *Server) *Flaw {
 // checkLimits returns a flaw if a replica has a limit that applies only to masters, and that would keep it
 // from granting locks. A limit that the master has too does not count, because a failover changes nothing then.
 func (g Snapshot) checkLimits(s *Server) *Flaw {
-	master, replicas := g.Servers[0], len(g.Servers)-1
+	master := g.Servers[0]
+	replicas := len(g.Servers) - 1
 	for _, v := range g.Views { // They also know the replicas that are down.
 		replicas = max(replicas, len(v.Replicas))
 	}
+
+	limit := s.Info.Number("maxmemory")
+	masterLimit := master.Info.Number("maxmemory")
+	used := s.Info.Number("used_memory") - s.Info.Number("mem_not_counted_for_evict")
+	isFull := 0 < limit && limit < used
+	isSmaller := masterLimit == 0 || limit < masterLimit
+
 	var setting string
-	switch limit, own := master.Info.Number("maxmemory"), s.Info.Number("maxmemory"); {
+	switch {
 	case master.Info == nil:
 		return nil
 	case s.evictsAnyKey() && !master.evictsAnyKey():
 		setting = "maxmemory-policy"
-	case 0 < own && own < s.Info.Number("used_memory")-s.Info.Number("mem_not_counted_for_evict") && (limit == 0 || own < limit):
+	case isFull && isSmaller:
 		setting = "maxmemory"
 	case s.minReplicas() > max(int64(replicas), master.minReplicas()):
 		setting = "min-replicas-to-write"
@@ -249,7 +323,8 @@ func (s *Server) minReplicas() int64 {
 // checkPromotion returns a flaw if a Sentinel is not allowed to promote the server.
 func (s *Server) checkPromotion() *Flaw {
 	for _, name := range s.sentinels {
-		u, needed := s.users[name], promotion
+		u := s.users[name]
+		needed := promotion
 		if s.lacks(u, "multi") != "" { // There is no transaction then, and SLAVEOF takes effect on its own.
 			needed = []string{"slaveof", "info"}
 		}
@@ -324,9 +399,12 @@ func (s *Server) checkReplication(master *Server) *Flaw {
 	if s.login == nil || byCertificate && s.login.hash == "" {
 		return nil
 	}
+
 	name := s.login.user()
 	u, isKnown := master.users[name]
-	switch why, lacks := u.rejects(*s.login), master.lacks(u, replication...); {
+	why := u.rejects(*s.login)
+	lacks := master.lacks(u, replication...)
+	switch {
 	case isKnown && why != "":
 		return &Flaw{
 			Text: fmt.Sprintf("%s cannot replicate from %s, where the user %q %s", s.Addr, master.Addr, name, why),

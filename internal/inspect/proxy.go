@@ -50,7 +50,8 @@ func (d *Deployment) probedStatus(ctx context.Context, m *members.Members, all [
 	for i := range s.Nodes {
 		n := &s.Nodes[i]
 		n.routing = routings[i]
-		if n.routing == sharded && !d.cfg.Plain {
+		// A cluster's server also looks sharded, but its own refusal says how to correct the address.
+		if n.routing == sharded && !d.cfg.Plain && n.refusal == "" {
 			n.refusal = errFencedOnShards.Text
 			n.addWarning(n.refusal)
 		}

@@ -313,7 +313,8 @@ func TestJobWithExpiryGivesUpWithinATTL(t *testing.T) {
 // key. It cannot be called valid without asking them, and costs nothing more if it is left to expire.
 func TestUnrenewedLeaseLastsUntilItsExpiry(t *testing.T) {
 	withLongExpiryOn(t, 1, func(s longScene) {
-		s.locker = s.locker.WithExpiry(20 * time.Second)
+		const d = 20 * time.Second
+		s.locker = s.locker.WithTTL(d / 2).WithExpiry(d)
 		s.lockMany(400)
 		time.Sleep(200 * time.Millisecond)
 		lock := func(key string) *redlock.Lease { return mustLock(s.T, s.locker, key) }

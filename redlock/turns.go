@@ -46,7 +46,7 @@ func (f *failure) withHolderOf(earlier *failure) *failure {
 		return f
 	}
 	known := protocol.WhoHolds(earlier.members.Present(), earlier.replies, earlier.answered()).Reply
-	known.Left -= f.at.Sub(earlier.at)
+	known.Left -= f.at.Sub(earlier.at).Round(time.Millisecond)
 	if known.Left <= 0 {
 		return f
 	}

@@ -199,6 +199,7 @@ func (e *episode) runJob() {
 // outlasts it. In Plain mode, the witness cannot get the key before it, even if the lease is lost.
 func (e *episode) expire() {
 	ctx := context.Background()
+	e.subject.hasExpiries.Store(e.plain)
 	draw := func() time.Duration { return e.maxTTL/2 + upTo(e.r, pick(e.r, e.maxTTL, 5*e.maxTTL)) }
 	d, from := draw(), e.now()
 	lease, err := e.subject.locker.WithExpiry(d).Lock(ctx, e.key)

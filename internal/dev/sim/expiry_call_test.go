@@ -63,6 +63,7 @@ func (p *process) newExpiryCall(key string, r *rand.Rand) *expiryCall {
 		c.ttl = max(c.ttl, c.atLeast+clock.Drift(c.atLeast))
 	}
 
+	p.hasExpiries.Store(true)
 	p.expiryCalls.Store(key, c)
 	return c
 }
@@ -207,7 +208,7 @@ func (c *expiryCall) use(lease *redlock.Lease) {
 	c.pause()
 	c.beforeEnd()
 
-	if lease.Err() == redlock.ErrLost {
+	if c.mayAskLease(c.state()) && lease.Err() == redlock.ErrLost {
 		c.count(&c.tally.lost)
 	}
 }
@@ -244,7 +245,7 @@ func (c *expiryCall) moveExpiry(lease *redlock.Lease) { c.extendFor(lease, c.dra
 
 // extendFor moves the expiry in either direction. Until it succeeds, only the earlier of the two holds.
 func (c *expiryCall) extendFor(lease *redlock.Lease, length time.Duration) {
-	if lease.Err() != nil {
+	if c.mayAskLease(c.state()) && lease.Err() != nil {
 		return
 	}
 	next := expiry{from: c.now(), by: c.now(), length: length}

@@ -44,6 +44,9 @@ func (c *expiryCall) check() {
 	s := c.state()
 	if s.lease != nil && !s.isEnding {
 		c.checkKept(s)
+	}
+	if s.lease != nil && !s.isEnding && c.mayAskLease(s) {
+		c.checkLeft(s)
 		c.checkLease(s)
 		c.checkRestored(s)
 	}
@@ -60,7 +63,16 @@ func (c *expiryCall) checkKept(s expiryState) {
 	if left := s.keptUntil - c.now(); !s.isForced && !c.isKeptFor(left, s.lease) {
 		c.broken("%s must stay locked for %v, but the nodes keep it for %v", c.key, left, c.timesLeft())
 	}
+}
 
+// mayAskLease reports whether a check may call Err or Left. Within the allowance for drift, that would end
+// a lease that Extend can still renew, so half of the simulations leave it alone.
+func (c *expiryCall) mayAskLease(s expiryState) bool {
+	return c.seed%2 == 0 || s.watched != nil || c.now() < s.validUntil
+}
+
+// checkLeft checks that the nodes keep the key for as long as the lease claims to be valid.
+func (c *expiryCall) checkLeft(s expiryState) {
 	// A forced unlock does not wait for a holder that cannot be told.
 	isProtected := !s.isForced || s.watched != nil
 	if left := s.lease.Left(); isProtected && !c.isKeptFor(left, s.lease) {

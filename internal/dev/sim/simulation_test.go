@@ -151,20 +151,21 @@ func (w *simulation) now() time.Duration { return time.Since(w.start) }
 // process is a locker with its own network links.
 type process struct {
 	*simulation
-	id         int
-	cfg        redlock.Config
-	addrs      []*memory.Node              // the nodes whose addresses it was given
-	links      []*memory.Link              // indexed like nodes
-	wires      []*wire                     // indexed like nodes
-	wrong      atomic.Pointer[memory.Link] // the link of an address that points to the wrong member
-	late       atomic.Pointer[lateness]    // nil unless some of its requests are delayed
-	locker     *redlock.Locker
-	semaphore  *redlock.Semaphore
-	closed     atomic.Bool
-	dead       atomic.Bool // permanently cut off from all nodes
-	hasTickets atomic.Bool
-	replaced   context.Context // canceled when another process replaces it
-	replace    context.CancelFunc
+	id          int
+	cfg         redlock.Config
+	addrs       []*memory.Node              // the nodes whose addresses it was given
+	links       []*memory.Link              // indexed like nodes
+	wires       []*wire                     // indexed like nodes
+	wrong       atomic.Pointer[memory.Link] // the link of an address that points to the wrong member
+	late        atomic.Pointer[lateness]    // nil unless some of its requests are delayed
+	locker      *redlock.Locker
+	semaphore   *redlock.Semaphore
+	closed      atomic.Bool
+	dead        atomic.Bool // permanently cut off from all nodes
+	hasTickets  atomic.Bool
+	hasExpiries atomic.Bool
+	replaced    context.Context // canceled when another process replaces it
+	replace     context.CancelFunc
 }
 
 func (p *process) String() string {
@@ -257,15 +258,16 @@ func (p *process) dial() *redlock.Locker {
 	return l
 }
 
-// close closes the process's locker. Close waits for a majority that is slow or hangs (R9), and
-// otherwise returns within a few timeouts.
+// close closes the process's locker. Close waits for a majority that is slow or hangs (R9), and for
+// any node that may store a key with a long expiry. Otherwise it returns within a few timeouts.
 func (p *process) close() error {
 	p.closed.Store(true)
 	began := p.now()
 	err := p.locker.Close()
 	closing := history.Span{From: began, Until: p.now()}
 	limit := 6 * p.cfg.NodeTimeout
-	if !p.isServedPromptly(closing) {
+	mayAwaitLongKey := p.hasExpiries.Load() && !p.allAreCalmSince(began-settled)
+	if mayAwaitLongKey || !p.isServedPromptly(closing) {
 		limit += max(10*p.cfg.NodeTimeout, 5*time.Second)
 	}
 	if took := closing.Until - began; took > limit {

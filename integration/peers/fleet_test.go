@@ -12,7 +12,7 @@ func TestFleet(t *testing.T) {
 		t.Run(w.Name, func(t *testing.T) {
 			t.Parallel()
 			w.Size, w.Period, w.minLength = 12, w.Period/15, time.Second
-			found := mustMeasure(t, newRunner(t, "Fenced,redsync"), w)
+			found := mustMeasure(t, newRunner(t, "Fenced,Plain,redsync"), w)
 			for _, c := range found.Clients {
 				wantPositive(t, found, c.Name, "node µs", "client µs", "p50 ms", "commands", "served", "connections", "CPU limit")
 			}
@@ -25,7 +25,7 @@ func TestStall(t *testing.T) {
 	if testing.Short() {
 		t.Skip("the stall takes seconds")
 	}
-	for _, client := range []string{"Fenced", "redsync"} {
+	for _, client := range []string{"Fenced", "Plain", "redsync"} {
 		t.Run(client, func(t *testing.T) {
 			t.Parallel()
 			w := stallOfHolders()

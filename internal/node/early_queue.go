@@ -17,7 +17,7 @@ func (r *Request) mayGoEarly() bool {
 }
 
 // copyEarly returns the queued requests that may be sent early and are wanted, and marks them as sent before.
-// batch is the batch in flight, and limit the size of the next one. wake signals the next such request. It
+// batch is the batch in flight, and limit the longest queue allowed. wake signals the next such request. It
 // is nil if nothing more may go early.
 func (q *requestQueue) copyEarly(batch []pending, limit int, isWanted func(*Request) bool) (early []pending, wake <-chan struct{}) {
 	q.mu.Lock()

@@ -14,7 +14,9 @@ const (
 // earlyMutants remove the guards around requests that are sent early.
 var earlyMutants = []mutant{
 	{"early: nothing is sent early", "redlock TestOverlappingCallsTakeOneRoundTrip", earlyFile,
-		"if n.MinRTT() < nearTrip {", "if n.MinRTT() < nearTrip || MUTANT {"},
+		"if !e.isWorthwhile {", "if !e.isWorthwhile || MUTANT {"},
+	{"early: a busy node gets parts", "internal/node TestEarlyWritesStopUnderLoad", earlyFile,
+		"len(batch) <= mostPerTrip", "(len(batch) <= mostPerTrip || MUTANT)"},
 	{"early: a reply behind a late one counts", "internal/node TestEarlyReplyFromANodeThatHasBecomeSlow", earlyFile,
 		"p.early = isUp", "p.early = isUp || MUTANT"},
 	{"early: credentials are never renewed", "redlock TestOverlappingCallsRenewCredentials", earlyFile,

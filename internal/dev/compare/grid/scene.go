@@ -153,6 +153,9 @@ func (s *scene) start() {
 	mutex, err := s.client.Lock(ctx, "first", untilDone)
 	s.must(err)
 	s.recordCall("the first lock", began, nil)
+
+	// An immediate release can cancel the grant to the farthest node, whose scripts would be counted later.
+	time.Sleep(20 * ms)
 	s.must(mutex.Unlock(ctx))
 	time.Sleep(s.upTo(3 * time.Second))
 

@@ -322,6 +322,11 @@ func TestUnrenewedLeaseLastsUntilItsExpiry(t *testing.T) {
 
 		time.Sleep(19 * time.Second)
 		s.nodes[0].Del("deleted")
+		canceled, cancel := context.WithCancel(s.Context())
+		cancel()
+		if err := extended.Extend(canceled); extended.Left() != 0 || !errors.Is(err, context.Canceled) {
+			s.Errorf("got %v, with %v left", err, extended.Left())
+		}
 		testutil.Must(s, errors.Join(extended.ExtendFor(s.Context(), time.Hour), extended.Err(), unlocked.Unlock(s.Context())))
 		for i, err := range []error{deleted.Unlock(s.Context()), checked.Err(), checked.Extend(s.Context())} {
 			if !errors.Is(err, redlock.ErrLost) {
@@ -330,8 +335,13 @@ func TestUnrenewedLeaseLastsUntilItsExpiry(t *testing.T) {
 		}
 
 		// Only the leases that were renewed within the last TTL have to delete their keys.
-		if sent := s.paths[0].commandsDuring(func() { time.Sleep(2 * time.Second) }); sent > 120 {
+		if sent := s.paths[0].commandsDuring(func() { time.Sleep(time.Second) }); sent > 120 {
 			s.Errorf("got %d commands at the expiry", sent)
+		}
+		for i := range 400 {
+			if h := must(s.locker.Holder(s.Context(), fmt.Sprint("reminder/", i))); h.Left > 0 {
+				s.Fatalf("key %d outlasts its expiry by %v", i, h.Left)
+			}
 		}
 	})
 }
@@ -371,5 +381,19 @@ func TestCloseWaitsForAMinorityWithALongKey(t *testing.T) {
 
 		testutil.Must(s, s.locker.Close())
 		s.wantKeyFor(0, 0)
+	})
+}
+
+// Close does not wait for a dead node that was never sent the expiry.
+func TestCloseIgnoresAMinorityWithoutALongKey(t *testing.T) {
+	withLongExpiryOn(t, 3, func(s longScene) {
+		s.nodes[0].SetFault(memory.Cut)
+		mustUnlock(s.T, mustLock(s.T, s.locker, "k"))
+
+		began := time.Now()
+		_ = s.locker.Close()
+		if took := time.Since(began); took > redlock.DefaultNodeTimeout {
+			s.Errorf("Close took %v", took)
+		}
 	})
 }

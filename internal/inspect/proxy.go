@@ -36,8 +36,9 @@ const (
 )
 
 var (
-	errFencedOnShards = &nodeerr.Error{Code: nodeerr.Proxy, Permanent: true, Text: shardedText + ", which only Plain mode (--plain) supports"}
-	errScanOfShards   = &nodeerr.Error{Code: nodeerr.Proxy, Permanent: true,
+	errFencedOnShards = &nodeerr.Error{Code: nodeerr.Proxy, Permanent: true,
+		Text: shardedText + ", which only Plain mode (--plain) supports; to find Fenced locks, use each shard's own address"}
+	errScanOfShards = &nodeerr.Error{Code: nodeerr.Proxy, Permanent: true,
 		Text: shardedText + ", so a scan would miss locks: list each shard at its own address, or use redlock status --plain KEY"}
 )
 

@@ -18,9 +18,10 @@ type Owner struct {
 	id   string
 	keys []string
 
-	grantsAt    nodeSet // the nodes that may store a grant
-	mayShrinkAt nodeSet // see [protocol.Reply.MayShrink]
-	rejectedAt  nodeSet // the nodes that answered a Plain grant with an error, and have confirmed nothing since
+	grantsAt   nodeSet // the nodes that may store a grant
+	rejectedAt nodeSet // the nodes that answered a Plain grant with an error, and have confirmed nothing since
+
+	expiry atomic.Pointer[sentExpiry] // nil until a node is sent a long expiry
 
 	released  atomic.Bool   // grants are no longer needed
 	detached  atomic.Bool   // a Detach was requested, so grants must not be resent
@@ -70,6 +71,30 @@ func (o *Owner) fenceField(key int) any {
 		return &o.field // Unlike a number, a pointer converts to an interface without allocating.
 	}
 	return schema.FenceField(o.keys[key])
+}
+
+// sentExpiry records what the nodes have been told about an owner's long expiry in Plain mode.
+type sentExpiry struct {
+	sentTo      nodeSet
+	mayShrinkAt nodeSet // see [protocol.Reply.MayShrink]
+}
+
+// recordExpiryAt records that a node is being sent a request for which [Request.setsExpiry] is true.
+func (o *Owner) recordExpiryAt(node int) {
+	if o.expiry.Load() == nil {
+		o.expiry.CompareAndSwap(nil, &sentExpiry{})
+	}
+	o.expiry.Load().sentTo.add(node)
+}
+
+func (o *Owner) mayHaveExpiryAt(node int) bool {
+	e := o.expiry.Load()
+	return e != nil && e.sentTo.has(node)
+}
+
+func (o *Owner) mayShrinkAt(node int) bool {
+	e := o.expiry.Load()
+	return e != nil && e.mayShrinkAt.has(node)
 }
 
 // nodeSet is a [quorum.Set] that is safe for concurrent use.

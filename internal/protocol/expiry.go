@@ -135,7 +135,8 @@ func (a *Attempt) WasLeftToExpire(at clock.Instant) bool {
 // KeyOutlivesExpiry reports whether a lease has reached its expiry, but a node may keep its key for longer.
 // That is the case after a recent renewal, which lasts for at least a TTL, or if the expiry was moved earlier.
 func (a *Attempt) KeyOutlivesExpiry(now clock.Instant) bool {
-	expiresOnTime := a.ReliesOnExpiry() && a.window.Left(now) == 0 && a.kept.longest.Left(now) == 0
+	wasRenewedRecently := now.Sub(a.window.Start) < a.TTL
+	expiresOnTime := a.ReliesOnExpiry() && !wasRenewedRecently && a.kept.longest.Left(now) == 0
 	return a.HeldTooLong(now) && !expiresOnTime
 }
 

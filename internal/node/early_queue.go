@@ -13,7 +13,7 @@ import (
 func (r *Request) mayGoEarly() bool {
 	acquiresPlainLock := r.script == nil && (r.Op == protocol.Grant || r.Op == protocol.WriteBack)
 	isOrdinary := r.fastPath || acquiresPlainLock
-	return isOrdinary && !r.sentBefore && !r.AfterGrants && len(r.owner.keys) == 1 && r.owner.claim == nil
+	return isOrdinary && !r.sentBefore && !r.AfterGrants && len(r.owner.keys) == 1 && r.owner.plain().claim == nil
 }
 
 // copyEarly returns the queued requests that may be sent early and are wanted, and marks them as sent before.

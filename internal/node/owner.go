@@ -18,10 +18,8 @@ type Owner struct {
 	id   string
 	keys []string
 
-	grantsAt   nodeSet // the nodes that may store a grant
-	rejectedAt nodeSet // the nodes that answered a Plain grant with an error, and have confirmed nothing since
-
-	expiry atomic.Pointer[sentExpiry] // nil until a node is sent a long expiry
+	grantsAt nodeSet                    // the nodes that may store a grant
+	extra    atomic.Pointer[plainExtra] // nil for most locks
 
 	released  atomic.Bool   // grants are no longer needed
 	detached  atomic.Bool   // a Detach was requested, so grants must not be resent
@@ -34,9 +32,7 @@ type Owner struct {
 	field uint16 // the [schema.FenceField] of the first key
 	reads bool   // the owner shares its key with other readers (R11)
 
-	// These fields are set by [Owner.Inquire].
-	inquires bool
-	claim    *protocol.Claim
+	inquires bool // see [Owner.Inquire]
 }
 
 // NewOwner returns an owner that has not been sent to any node. keys must be sorted and unique, and
@@ -73,28 +69,32 @@ func (o *Owner) fenceField(key int) any {
 	return schema.FenceField(o.keys[key])
 }
 
-// sentExpiry records what the nodes have been told about an owner's long expiry in Plain mode.
-type sentExpiry struct {
-	sentTo      nodeSet
-	mayShrinkAt nodeSet // see [protocol.Reply.MayShrink]
+// plainExtra is the state that only some owners in Plain mode need. Allocating it on demand saves every
+// other lock 32 bytes.
+type plainExtra struct {
+	claim       *protocol.Claim // see [Owner.Inquire]
+	rejectedAt  nodeSet         // the nodes that answered a grant with an error, and have confirmed nothing since
+	expiryAt    nodeSet         // the nodes that were sent a long expiry
+	mayShrinkAt nodeSet         // see [protocol.Reply.MayShrink]
 }
 
-// recordExpiryAt records that a node is being sent a request for which [Request.setsExpiry] is true.
-func (o *Owner) recordExpiryAt(node int) {
-	if o.expiry.Load() == nil {
-		o.expiry.CompareAndSwap(nil, &sentExpiry{})
+// noExtra is the zero state. It is never modified.
+var noExtra plainExtra
+
+// plain returns the owner's extra state for reading.
+func (o *Owner) plain() *plainExtra {
+	if extra := o.extra.Load(); extra != nil {
+		return extra
 	}
-	o.expiry.Load().sentTo.add(node)
+	return &noExtra
 }
 
-func (o *Owner) mayHaveExpiryAt(node int) bool {
-	e := o.expiry.Load()
-	return e != nil && e.sentTo.has(node)
-}
-
-func (o *Owner) mayShrinkAt(node int) bool {
-	e := o.expiry.Load()
-	return e != nil && e.mayShrinkAt.has(node)
+// updatePlain returns the owner's extra state for writing.
+func (o *Owner) updatePlain() *plainExtra {
+	if o.extra.Load() == nil {
+		o.extra.CompareAndSwap(nil, &plainExtra{})
+	}
+	return o.extra.Load()
 }
 
 // nodeSet is a [quorum.Set] that is safe for concurrent use.

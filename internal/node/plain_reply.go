@@ -46,7 +46,7 @@ func (t *transport) failPlain(c *plainCommands, why *nodeerr.Error) {
 	c.fail(why)
 
 	if c.shortens { // Even a proxy's error reply does not prove that the server will never execute it.
-		c.owner.expiry.Load().mayShrinkAt.add(t.node.Index)
+		c.owner.updatePlain().mayShrinkAt.add(t.node.Index)
 	}
 	if c.Op.Grants() && why.Unavailable {
 		c.owner.inDoubt.Store(true)
@@ -63,7 +63,7 @@ func (t *transport) readPlain(c *plainCommands, sendErr error) *nodeerr.Error {
 	// The reply is positive, unless the operation's reader finds otherwise.
 	t.wait.answered = true
 	c.answered = true
-	c.reply = protocol.Reply{Vote: protocol.Granted, MayShrink: c.owner.mayShrinkAt(t.node.Index)}
+	c.reply = protocol.Reply{Vote: protocol.Granted, MayShrink: c.owner.plain().mayShrinkAt.has(t.node.Index)}
 
 	switch {
 	case c.ignoresResult():

@@ -12,7 +12,8 @@ import (
 
 // plainGrant returns the request for a grant or regrant in Plain mode.
 func (o *Owner) plainGrant(op protocol.Op, ttl time.Duration) *Request {
-	defers := op == protocol.Grant && o.claim != nil && o.claim.Defers
+	claim := o.plain().claim
+	defers := op == protocol.Grant && claim != nil && claim.Defers
 	return &Request{Op: op, owner: o, ttl: ttl, defers: defers, details: noDetails}
 }
 
@@ -20,7 +21,9 @@ func (o *Owner) plainGrant(op protocol.Op, ttl time.Duration) *Request {
 // nil. Otherwise a refusal does not say who the holder is. It must be called before the grant is created.
 func (o *Owner) Inquire(claim *protocol.Claim) {
 	o.inquires = true
-	o.claim = claim
+	if claim != nil {
+		o.updatePlain().claim = claim
+	}
 }
 
 // WriteExpiry returns a request to keep a key that has just been granted in Plain mode for ttl.

@@ -75,13 +75,13 @@ func pingRandomShard() *Request { return pingKey(randomMissingKey()) }
 // randomMissingKey returns a key that does not exist.
 func randomMissingKey() string { return schema.NoKey + ":" + strconv.FormatUint(rand.Uint64(), 36) }
 
-// trackRejection keeps [Owner.rejectedAt] up to date with the request's reply from a node.
+// trackRejection keeps [plainExtra.rejectedAt] up to date with the request's reply from a node.
 func (p *pending) trackRejection(node int) {
 	switch {
 	case p.Op == protocol.Grant && !p.mayHaveRun && nodeerr.IsServerError(p.reply.Err):
-		p.owner.rejectedAt.add(node)
-	case p.reply.Vote == protocol.Granted && p.owner.rejectedAt.has(node):
-		p.owner.rejectedAt.remove(node)
+		p.owner.updatePlain().rejectedAt.add(node)
+	case p.reply.Vote == protocol.Granted && p.owner.plain().rejectedAt.has(node):
+		p.owner.updatePlain().rejectedAt.remove(node)
 	}
 }
 
@@ -89,5 +89,5 @@ func (p *pending) trackRejection(node int) {
 // the node rejected its grant too, or its key has expired. Otherwise every call on a failed shard would
 // add a release to the queue.
 func (p *pending) hasNothingToRelease(node int, now clock.Instant) bool {
-	return p.owner.rejectedAt.has(node) || p.expired(now)
+	return p.owner.plain().rejectedAt.has(node) || p.expired(now)
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
+	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -43,6 +44,7 @@ type service struct {
 	// running is canceled shortly before Close, which makes some callers start releasing their leases.
 	running context.Context
 	stop    context.CancelFunc
+	closeAt time.Time // set before running is canceled
 	callers sync.WaitGroup
 
 	keysMu sync.Mutex
@@ -56,6 +58,7 @@ const (
 	unknown   keyDuty = iota // Never held, or the lease was lost. If the key remains, Close must report it.
 	owed                     // Close must release the key if a majority responds.
 	longLived                // Held by a ticket or a job, so the key remains.
+	undone                   // Its Detach failed. If even one node keeps the ticket, Close must report it.
 )
 
 // runServices runs several services through the weather, and closes them during its last spell.
@@ -96,7 +99,8 @@ func (w *simulation) runServices(r *rand.Rand) {
 		}
 		closers.Wait()
 	})
-	time.Sleep(weather.roundTrip + usualTrip) // Let in-flight requests arrive.
+	// Let in-flight requests arrive, and stalled callers return.
+	time.Sleep(max(weather.roundTrip+usualTrip, redlock.DefaultNodeTimeout))
 	for i, s := range all {
 		s.searchKeys(closings[i])
 		s.callers.Wait()
@@ -167,7 +171,11 @@ func (s *service) holdOne(c *workload.Client, key string) {
 		case 1:
 			h.UnlockAndWait()
 		default:
-			if ticket, err := h.Detach(context.Background(), time.Hour); err == nil {
+			if isClosing := s.running.Err() != nil; isClosing && r.IntN(2) == 0 {
+				s.detachInTrouble(h.Lease, key, r)
+				return
+			}
+			if ticket, err := s.detach(h); err == nil {
 				s.setKey(key, longLived)
 				timing.Sleep(s.running, exponential(r, s.ttl/4))
 				s.useTicket(c, call, ticket)
@@ -175,6 +183,52 @@ func (s *service) holdOne(c *workload.Client, key string) {
 		}
 	}
 	_ = c.Lock(context.Background(), call)
+}
+
+// detach detaches a lease, and checks that the call does not give up on the nodes before a full window has
+// passed, however little of the lease was left. Only Close may cut it short (R9).
+func (s *service) detach(h *workload.Holding) (ticket string, err error) {
+	window := protocol.WindowLength(h.Lease.TTL())
+	began := time.Now()
+	ticket, err = h.Detach(context.Background(), time.Hour)
+
+	// Refusals can decide the round at any time, so only a timeout counts.
+	timedOut := errors.Is(err, redlock.ErrNoQuorum) && strings.Contains(err.Error(), "no answer in time")
+	if took := time.Since(began); timedOut && took < window && !s.closed.Load() {
+		s.broken("Detach waits for a full window: it gave up after %v of %v: %v", took, window, err)
+	}
+	return ticket, err
+}
+
+// detachInTrouble detaches a lease just before Close, from a caller that is slow to run. A majority has lost
+// the key, so Close must wait for that caller to remove the ticket from the other nodes.
+func (s *service) detachInTrouble(lease *redlock.Lease, key string, r *rand.Rand) {
+	losers := shuffled(r, s.nodes)[:len(s.nodes)/2+1]
+	stall := upTo(r, s.cfg.NodeTimeout)
+	time.Sleep(time.Until(s.closeAt) - stall/4)
+
+	s.note("%s is deleted on %s, and its Detach stalls for %v", key, names(losers), stall)
+	for _, n := range losers {
+		n.Del(key)
+	}
+
+	if _, err := lease.DetachFor(stallingContext{context.Background(), stall}, time.Hour); err != nil {
+		s.setKey(key, undone)
+	} else {
+		s.setKey(key, longLived)
+	}
+}
+
+// stallingContext delays the goroutine that waits on it, as a busy scheduler can. In fake time, a runnable
+// goroutine otherwise always finishes before any timer fires or any reply arrives.
+type stallingContext struct {
+	context.Context
+	stall time.Duration
+}
+
+func (c stallingContext) Done() <-chan struct{} {
+	time.Sleep(c.stall)
+	return c.Context.Done()
 }
 
 // useTicket resumes a ticket, extends it, or unlocks it.
@@ -220,6 +274,7 @@ type closing struct {
 
 // shutDown tells the callers to release their leases, and closes the locker after lead.
 func (s *service) shutDown(lead time.Duration) (c closing) {
+	s.closeAt = time.Now().Add(lead)
 	s.stop()
 	time.Sleep(lead)
 	s.note("process %d calls Close", s.id)
@@ -230,7 +285,7 @@ func (s *service) shutDown(lead time.Duration) (c closing) {
 	return c
 }
 
-// searchKeys checks which of a service's keys are still on a majority after Close.
+// searchKeys checks which of a service's keys are still on the nodes after Close.
 func (s *service) searchKeys(c closing) {
 	// Close waits at most five seconds, and a release takes up to three round trips. Close is itself
 	// recorded as an obstacle, so check the moment just before it. The weather does not change while it
@@ -241,8 +296,12 @@ func (s *service) searchKeys(c closing) {
 	defer s.keysMu.Unlock()
 	for _, n := range s.nodes {
 		for _, key := range n.Keys() {
-			if _, err := n.Get(key); err != nil || !strings.HasPrefix(key, s.prefix()) {
+			value, err := n.Get(key)
+			if err != nil || !strings.HasPrefix(key, s.prefix()) {
 				continue
+			}
+			if s.keys[key] == undone && protocol.Value(value).Ticket() && c.err == nil {
+				s.broken("Close waits for the undo of a Detach: it has returned nil, and %s keeps a ticket for %s for %v", n.Name, key, n.TTL(key))
 			}
 			if copies[key]++; copies[key] != len(s.nodes)/2+1 {
 				continue

@@ -397,3 +397,18 @@ func TestCloseIgnoresAMinorityWithoutALongKey(t *testing.T) {
 		}
 	})
 }
+
+// A renewal that is still in flight at the expiry does not keep the key for another TTL.
+func TestRenewalInFlightAtTheExpiry(t *testing.T) {
+	withLongExpiryOn(t, 1, func(s longScene) {
+		const d = 20 * time.Second
+		s.lockMany(400) // They use up the budget.
+		s.paths[0].Slow(50*time.Millisecond, 0)
+		lease := mustLock(s.T, s.locker.WithExpiry(d), "k")
+
+		time.Sleep(d - 150*time.Millisecond)
+		_ = lease.Extend(s.Context())
+		time.Sleep(time.Second)
+		s.wantKeyFor(0, 0)
+	})
+}

@@ -403,6 +403,9 @@ func TestRenewalInFlightAtTheExpiry(t *testing.T) {
 	withLongExpiryOn(t, 1, func(s longScene) {
 		const d = 20 * time.Second
 		s.lockMany(400) // They use up the budget.
+
+		// Stay clear of their renewals, behind which this lease's own would never be sent.
+		time.Sleep(500 * time.Millisecond)
 		s.paths[0].Slow(50*time.Millisecond, 0)
 		lease := mustLock(s.T, s.locker.WithExpiry(d), "k")
 

@@ -14,17 +14,19 @@ import (
 // before [Group.Init] was called. The group must have been opened with those stored settings. A zero
 // MaxTTL or Replicas in want keeps its value.
 //
-// It only lowers MaxTTL and raises Replicas, which that client then follows, and it leaves the restart wait
-// as it is. It does nothing if Init would refuse a node, or if any node has a configuration or shows signs
-// of use. The caller must therefore read the settings again.
+// It only lowers MaxTTL and raises Replicas, which that client then follows. It does not end the restart
+// wait, and raising Replicas may start a new one (R13). It does nothing if Init would refuse a node, or if
+// any node has a configuration or shows signs of use. The caller must therefore read the settings again.
 func (g *Group) OverrideFirstClient(ctx context.Context, want schema.Settings, setup Setup) {
 	m, all := g.Peek(ctx)
 	next := m.stored
 	next.MaxTTL = cmp.Or(want.MaxTTL, next.MaxTTL)
 	next.Replicas = cmp.Or(want.Replicas, next.Replicas)
 
+	// Each node is compared, because an interrupted call may have changed only some of them.
+	isOutdated := func(h Health) bool { return hasSettings(h) && h.Info.Settings != next }
 	clientFollows := next.MaxTTL <= m.stored.MaxTTL && next.Replicas >= m.stored.Replicas
-	if next == m.stored || !clientFollows || want.Deployment != next.Deployment {
+	if !slices.ContainsFunc(all, isOutdated) || !clientFollows || want.Deployment != next.Deployment {
 		return
 	}
 

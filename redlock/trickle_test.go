@@ -1,0 +1,136 @@
+package redlock_test
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file tests connections that deliver only part of a batch's replies, while new connections work.
+
+// throttle delivers size bytes after each gap. If dies is set, only the first piece arrives.
+type throttle struct {
+	size int
+	gap  time.Duration
+	dies bool
+}
+
+// throttledProcess returns a connected locker, and a function that throttles the replies on its open connections.
+func throttledProcess(t *testing.T, cfg redlock.Config) (*redlock.Locker, func(throttle)) {
+	var current atomic.Pointer[throttle]
+	to, _ := newRemoteSite(t, 1).options(time.Millisecond)
+	dial := to[0].Dialer
+	to[0].Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+		c, err := dial(ctx, network, addr)
+		if err != nil || current.Load() != nil {
+			return c, err
+		}
+		near, far := net.Pipe()
+		go relayThrottled(far, c, &current)
+		return throttledConn{near, c}, nil
+	}
+
+	cfg.Logger = silent
+	l := testutil.Locker(t, cfg, to...)
+	mustUnlock(t, mustLock(t, l, "connect"))
+	time.Sleep(2 * time.Second)
+	return l, func(limit throttle) { current.Store(&limit) }
+}
+
+type throttledConn struct {
+	net.Conn
+	server net.Conn
+}
+
+func (c throttledConn) Write(p []byte) (int, error) { return c.server.Write(p) }
+
+func (c throttledConn) Close() error {
+	_ = c.server.Close()
+	return c.Conn.Close()
+}
+
+func relayThrottled(client, server net.Conn, current *atomic.Pointer[throttle]) {
+	buffer := make([]byte, 1<<16)
+	for {
+		n, err := server.Read(buffer)
+		if err != nil {
+			return
+		}
+
+		for data := buffer[:n]; len(data) > 0; {
+			limit := current.Load()
+			if limit == nil {
+				limit = &throttle{size: n}
+			}
+			time.Sleep(limit.gap)
+			size, err := client.Write(data[:min(len(data), limit.size)])
+			if err != nil || limit.dies {
+				return
+			}
+			data = data[size:]
+		}
+	}
+}
+
+// Holders leave a connection whose replies arrive too slowly to renew their leases (R9).
+func TestLeasesLeaveATricklingConnection(t *testing.T) {
+	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
+		l, slowDown := throttledProcess(t, cfg)
+		var leases []*redlock.Lease
+		for i := range 300 {
+			leases = append(leases, mustLock(t, l, fmt.Sprint("held/", i)))
+		}
+
+		slowDown(throttle{size: 32, gap: 300 * time.Millisecond})
+		time.Sleep(15 * time.Second)
+
+		if lost := countLost(leases); lost > 0 {
+			t.Errorf("%d of %d leases were lost", lost, len(leases))
+		}
+	})
+}
+
+// Unlock does not wait for such a connection either.
+func TestUnlockLeavesATricklingConnection(t *testing.T) {
+	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
+		l, slowDown := throttledProcess(t, cfg)
+		lease := mustLock(t, l, "k")
+
+		slowDown(throttle{size: 1, gap: 400 * time.Millisecond})
+		began := time.Now()
+		err := lease.Unlock(t.Context())
+		if took := time.Since(began); err != nil || took > time.Second {
+			t.Errorf("got %v after %v", err, took)
+		}
+	})
+}
+
+// Part of a reply does not postpone a holder's last chance beyond its lease.
+func TestLastChanceAfterAPartialReply(t *testing.T) {
+	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
+		cfg.TTL = time.Second
+		l, slowDown := throttledProcess(t, cfg)
+		lease := mustLock(t, l, "k")
+
+		slowDown(throttle{size: 1, gap: 200 * time.Millisecond, dies: true})
+		time.Sleep(3 * time.Second)
+		testutil.Must(t, lease.Err())
+	})
+}
+
+// An idle connection is replaced within the timeout, even if it dies in the middle of a reply.
+func TestTryLockAfterAPartialReply(t *testing.T) {
+	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
+		l, slowDown := throttledProcess(t, cfg)
+
+		slowDown(throttle{size: 1, dies: true})
+		_, err := l.TryLock(t.Context(), "k")
+		testutil.Must(t, err)
+	})
+}

@@ -2,11 +2,11 @@ package redlock
 
 import (
 	"cmp"
-	"math"
 	"strings"
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/quorum"
@@ -87,7 +87,7 @@ func (a *attempt) writeBackRequest(now clock.Instant, e *protocol.Effect) *node.
 
 	// The nodes must accept the token even if it is far ahead of their clocks. The exception is a proposal
 	// made without knowing the clocks, where the token might come from a single faulty clock.
-	knewClocks := a.maxFence != math.MaxUint64
+	knewClocks := a.maxFence != members.NoMaxFence
 	return a.owner.WriteBack(e.Fence, knewClocks)
 }
 

@@ -131,7 +131,7 @@ var lockMutants = []mutant{
 	{"waiters release their admission without a yield", "redlock TestWaitersFillAdmission", "redlock/admission.go",
 		"\t\truntime.Gosched()\n", "\t\tif !MUTANT {\n\t\t\truntime.Gosched()\n\t\t}\n"},
 	{"a reserved key waits for a permit", "redlock TestReservedKeyInABurst", "redlock/limiter.go",
-		"keyIsKept := (outlastsOutage && c.waiter.reserved", "keyIsKept := (!MUTANT && outlastsOutage && c.waiter.reserved"},
+		"isReserved := (outlastsOutage && c.waiter.reserved", "isReserved := (!MUTANT && outlastsOutage && c.waiter.reserved"},
 	{"newcomers before holders", "internal/node TestHoldersBeforeNewcomers", "internal/node/queue.go",
 		"\tq.highPriority = removeWhile(",
 		"\tif MUTANT {\n\t\tq.lowPriority = removeWhile(q.lowPriority, take)\n\t}\n\tq.highPriority = removeWhile("},

@@ -80,7 +80,7 @@ func (lease *Lease) setExpiry(d time.Duration) {
 	}
 
 	a.machine.SetExpiry(now, d)
-	if a.ending.kind == deleteFromNodes {
+	if a.ending.kind == deleteFromNodes { // A special ending, such as a job's, stays in force.
 		a.ending = endingOf(a.params())
 	}
 	a.applyEffects(now, protocol.Effects{}) // The contexts and the timer need the new deadline.
@@ -110,6 +110,7 @@ func (c *core) awaitLateGrants() {
 	}
 }
 
+// expectsLateGrant reports whether a held lease with a long expiry still awaits a healthy node's grant.
 func (a *attempt) expectsLateGrant() bool {
 	now := a.lockNow()
 	defer a.unlockMu()

@@ -27,10 +27,11 @@ func (a *attempt) broadcast(r *node.Request, nodes quorum.Set) {
 
 // send executes a Send effect.
 func (a *attempt) send(now clock.Instant, e *protocol.Effect) {
+	// The state machine undoes every lost lease, even one whose keys must stay locked.
 	if e.Op.Releases() && a.ending.leavesKeys() {
 		return
 	}
-	if e.Op == protocol.Extend {
+	if e.Op == protocol.Extend { // This renewal replaces any that is waiting for the budget.
 		a.leaveBudget()
 		a.paceRenewals()
 	}

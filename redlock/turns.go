@@ -15,7 +15,7 @@ import (
 // inquireLocked decides what owner's grant asks besides the key itself. Most rounds of a waiting call are a
 // bare SET. The holder is read along with each claim, and if the call is about to report it.
 func (c *call) inquireLocked(owner *node.Owner) {
-	if !c.queues() {
+	if !c.queues() { // Any round may be the call's last, and it takes no turns.
 		owner.Inquire(nil)
 		return
 	}
@@ -28,13 +28,16 @@ func (c *call) inquireLocked(owner *node.Owner) {
 	}
 }
 
-// needsHolder reports whether a round that begins now may be the call's last. The core's mu must be held.
+// needsHolder reports whether a round that begins now may be the call's last, in which case it must read
+// the holder for the call's error. The core's mu must be held.
 func (c *call) needsHolder(now clock.Instant) bool {
 	left := c.waiter.patience - now.Sub(c.began)
 	q := c.waiter.queue
 	if q.lastLost == nil {
 		return left < c.locker.cfg.NodeTimeout
 	}
+
+	// Estimate the time until the next poll from the last interval, which the backoff doubles.
 	sinceLastPoll := now.Sub(q.lastLost.at)
 	return left < min(2*sinceLastPoll, q.turns.LongestPoll())
 }
@@ -70,7 +73,8 @@ func patienceOf(ctx context.Context) time.Duration {
 	return maxDuration
 }
 
-// leastPatience returns the shortest patience among the waiters. The core's mu must be held.
+// leastPatience returns the shortest patience among the first maxScanned waiters, which limits how long the
+// process may leave the key to others. The core's mu must be held.
 func (q *localQueue) leastPatience() time.Duration {
 	least := maxDuration
 	for w := range q.waiters.foremost {
@@ -87,7 +91,8 @@ func (q *localQueue) hurryLocked(w *waiter) {
 	}
 }
 
-// pauseTurnLocked is called when q is deleted. It withdraws a claim that nobody is waiting for any more.
+// pauseTurnLocked is called when q is deleted. It withdraws a claim that nobody is waiting for any more,
+// and saves the turn for the key's next queue; see [recentTurns].
 func (q *localQueue) pauseTurnLocked() {
 	if q.turns.Stop() {
 		q.withdrawClaim()

@@ -69,6 +69,8 @@ func (lease *Lease) beginFinish(e *ending, patience protocol.Patience) (decided 
 	defer a.unlockMu()
 
 	if err := lease.errBeforeRequest(now); err != nil {
+		// A key with an expiry stays locked after the lease has ended. Unlock can still free it after a loss,
+		// but not after Close.
 		freesKeptKey := a.ending.kind == keepUntilExpiry && e.kind == deleteFromNodes
 		switch {
 		case freesKeptKey && err == ErrLost:
@@ -93,7 +95,7 @@ func (lease *Lease) beginFinish(e *ending, patience protocol.Patience) (decided 
 
 // tryHandoff passes the lease to a waiting caller in this process, and reports whether it did. mu must be held.
 func (a *attempt) tryHandoff(now clock.Instant) bool {
-	if a.queue == nil || a.resource.reads {
+	if a.queue == nil || a.resource.reads { // Readers share a lease instead; see [localQueue.shareLease].
 		return false
 	}
 	next := a.queue.handOff(a, now)
@@ -142,7 +144,7 @@ func (a *attempt) finishLost(now clock.Instant, e *ending, patience protocol.Pat
 	a.keepTTL = e.ttl
 
 	a.applyEffects(now, a.machine.FinishLost(now, e.op(), patience))
-	a.followConfiguration(now)
+	a.followConfiguration(now) // A lost lease can move to a new configuration only during a Detach.
 	return decided
 }
 

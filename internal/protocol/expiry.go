@@ -52,7 +52,8 @@ func (a *Attempt) SetExpiry(now clock.Instant, d time.Duration) {
 	}
 }
 
-// keepKey records that the next round will tell the nodes a new expiry.
+// keepKey records that the next round will tell the nodes a new expiry. Until a majority has confirmed it,
+// the lease depends on its renewals, so they no longer wait for the budget.
 func (a *Attempt) keepKey(now clock.Instant) {
 	if a.kept == nil {
 		a.kept = &keptKey{}
@@ -100,7 +101,7 @@ func (a *Attempt) Watch(now clock.Instant) {
 	a.isWatched = true
 	a.awaitsBudget = false
 	if a.kept == nil {
-		return
+		return // The window never exceeded one TTL.
 	}
 
 	// The last renewal may have been long ago, and the next one needs the usual time to succeed.
@@ -152,6 +153,7 @@ func (a *Attempt) hasLongExpiry() bool {
 }
 
 // onKeyCreated sends the expiry to a node that has granted the key to a lease that is already held.
+// Such a late grant or regrant carried only the TTL (rule 1 above).
 func (a *Attempt) onKeyCreated(out *Effects, now clock.Instant, node int) {
 	if a.State == Held && a.hasLongExpiry() && a.KeyTTL(now) > a.TTL {
 		out.add(Effect{Kind: Send, Op: WriteBack, Nodes: quorum.Set(0).With(node)})
@@ -162,17 +164,17 @@ func (a *Attempt) onKeyCreated(out *Effects, now clock.Instant, node int) {
 // which the holder may rely, measured from the start of that round.
 func (a *Attempt) confirmExpiry() time.Duration {
 	kept := a.kept
-	if kept == nil || a.round.ID < kept.firstRound {
+	if kept == nil || a.round.ID < kept.firstRound { // The round did not carry the current expiry.
 		return a.TTL
 	}
 	kept.shortens = false
 
-	if !a.rule.Won(a.round.granted &^ kept.mayShrink) {
+	if !a.rule.Won(a.round.granted &^ kept.mayShrink) { // See rule 2 above.
 		return a.TTL
 	}
 	kept.isStored = true
 
-	if a.isWatched {
+	if a.isWatched { // See rule 3 above.
 		return a.TTL
 	}
 	ttl := a.KeyTTL(a.round.time.Start)

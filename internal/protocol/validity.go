@@ -30,7 +30,7 @@ func (a *Attempt) holdIfValid(out *Effects, now clock.Instant) {
 	}
 
 	a.State = Held
-	a.Fence = a.largestFence * MaxHolders
+	a.Fence = a.largestFence * MaxHolders // Each tick stands for a block of tokens, one per holder.
 	a.wonRule = a.rule
 	a.acquired = now
 	a.holding = clock.Window{Start: now, Length: cmp.Or(a.p.MaxHold, math.MaxInt64)}
@@ -84,6 +84,7 @@ func (a *Attempt) expire(out *Effects, now clock.Instant) bool {
 		return false
 	}
 
+	// Report an unanswered renewal as the cause, unless the lease would have ended anyway.
 	if a.round.open && !a.HeldTooLong(now) {
 		failed := a.round
 		failed.open = false
@@ -95,7 +96,7 @@ func (a *Attempt) expire(out *Effects, now clock.Instant) bool {
 }
 
 // lose ends a held lease permanently (R7), and undoes its grants on any nodes that still store
-// them.
+// them. The caller drops the undo if the keys must stay locked; see [Attempt.FinishLost].
 func (a *Attempt) lose(out *Effects) {
 	a.State = Lost
 	a.round = Round{}

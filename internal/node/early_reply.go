@@ -11,7 +11,8 @@ import (
 
 // This file passes the replies to early requests on to their batch, or discards them; see early.go.
 
-// Received implements [connection.Guest].
+// Received handles the replies to the oldest part, which have just arrived. It passes on those that the
+// current batch is waiting for, and discards the others. It implements [connection.Guest].
 func (e *earlySender) Received() {
 	oldest := e.parts[0]
 	e.parts = slices.Delete(e.parts, 0, 1)
@@ -70,7 +71,7 @@ func (t *transport) confirmPart(p *part) bool {
 	if !isChecked || !isUnchanged || latest.Replicas > 0 || latest.Suspect {
 		return false
 	}
-	if p.events == nil {
+	if p.events == nil { // The part needed no confirmation.
 		return true
 	}
 

@@ -121,7 +121,8 @@ func keepsLock(p *pending) bool { return p.Op == protocol.Extend || p.Op == prot
 
 func isRepair(p *pending) bool { return p.Op == repair }
 
-// planInfoCheck is [transport.checkInfo] for the pipeline that is about to be sent.
+// planInfoCheck returns how the pipeline that is about to be sent must verify the node's info; see
+// [transport.checkInfo]. It also replaces an old connection to a suspect master.
 func (t *transport) planInfoCheck(hasRepair bool) (due infoCheck, failed *nodeerr.Error) {
 	due, failed = t.checkInfo()
 	if failed == nil && t.leaveSuspect() { // The new connection may lead to another server.
@@ -132,7 +133,7 @@ func (t *transport) planInfoCheck(hasRepair bool) (due infoCheck, failed *nodeer
 	if due == byRecheck && hasRepair {
 		due = byScript
 	}
-	if due != noCheck {
+	if due != noCheck { // Early grants may rely on this check; see [transport.isSteady].
 		t.reader.askedAt = t.sentAt
 	}
 	return due, failed
@@ -172,6 +173,7 @@ func (t *transport) holdsBack(grant *Request) *nodeerr.Error {
 
 // sendInvocations sends invocations in one pipeline and reads their replies.
 func (t *transport) sendInvocations(invocations []invocation) tryResult {
+	// A batch whose grants have all left early may still have a recheck to send.
 	rechecksEarlyGrants := t.rechecks && t.early.hasGrants
 	if len(invocations) == 0 && !rechecksEarlyGrants {
 		return tryResult{}

@@ -98,7 +98,8 @@ func (p *pending) hasQueuedTooLong(n *Node, now clock.Instant) bool {
 	return min(now.Sub(p.Sent), n.OpenFor(now)) > longestWait
 }
 
-// isObsolete reports whether a request that was lost with its connection must not be resent.
+// isObsolete reports whether a request that was lost with its connection must not be resent, usually
+// because its caller already has an answer or has released the owner. A release is never obsolete (R4).
 func (p *pending) isObsolete() bool {
 	// Do not resend a grant after a Detach. The second copy would put the ticket on the node, and
 	// the first copy could then arrive after the ticket has been used.

@@ -97,6 +97,7 @@ func (t *transport) resultOf(c *plainCommands, sendErr error) (any, *nodeerr.Err
 	return nil, aboutPlainKey(nodeerr.Explain(err, t.cfg.Timeout), c.owner.keys[0])
 }
 
+// ignoresResult reports whether the request succeeds whatever value the server returns.
 func (c *plainCommands) ignoresResult() bool { return c.isPing() || c.kind == withdrawal }
 
 func (c *plainCommands) isGranted() bool {
@@ -178,7 +179,8 @@ func (t *transport) readRefusal(c *plainCommands) *nodeerr.Error {
 	return nil
 }
 
-// askAgain leaves the answer to a grant to the next batch, which asks for the key without deferring.
+// askAgain queues a grant again instead of reporting its refusal, because the key is free or about to
+// be. The copy does not defer to other processes, and delivers the only reply that the Sink receives.
 func (t *transport) askAgain(c *plainCommands) {
 	if !c.delivered { // Otherwise the caller has been told of a timeout, and no longer wants the key.
 		again := *c.Request

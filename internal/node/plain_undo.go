@@ -32,7 +32,8 @@ func (t *transport) repeatIfOvertaking(release *Request) {
 // isLateGrant reports whether a key's holder is an owner that this process has already released.
 func (t *transport) isLateGrant(holder protocol.Value) bool { return t.overtaking[holder] != nil }
 
-// undoLateGrant releases such a holder once more.
+// undoLateGrant repeats the release of a holder for which isLateGrant is true, so that its key does not
+// stay locked for a whole TTL.
 func (t *transport) undoLateGrant(holder protocol.Value) {
 	t.node.Send(t.overtaking[holder].repeated())
 	delete(t.overtaking, holder)

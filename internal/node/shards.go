@@ -75,7 +75,9 @@ func pingRandomShard() *Request { return pingKey(randomMissingKey()) }
 // randomMissingKey returns a key that does not exist.
 func randomMissingKey() string { return schema.NoKey + ":" + strconv.FormatUint(rand.Uint64(), 36) }
 
-// trackRejection keeps [plainExtra.rejectedAt] up to date with the request's reply from a node.
+// trackRejection records whether the node has rejected the owner's grant with an error, so that
+// hasNothingToRelease can drop its release. A resent grant does not count, because its first copy may
+// have run. A later success, such as a regrant, clears the record.
 func (p *pending) trackRejection(node int) {
 	switch {
 	case p.Op == protocol.Grant && !p.mayHaveRun && nodeerr.IsServerError(p.reply.Err):

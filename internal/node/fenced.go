@@ -133,7 +133,7 @@ func (t *transport) planInfoCheck(hasRepair bool) (due infoCheck, failed *nodeer
 	if due == byRecheck && hasRepair {
 		due = byScript
 	}
-	if due != noCheck { // Early grants may rely on this check; see [transport.isSteady].
+	if due != noCheck { // Early grants may rely on this check; see [transport.mayGrantEarly].
 		t.reader.askedAt = t.sentAt
 	}
 	return due, failed

@@ -78,7 +78,7 @@ func (a *Attempt) Verify(now clock.Instant) (out Effects) {
 }
 
 // expire marks a held lease as lost if it is too late to renew it or its holder has reached MaxHold, and
-// reports whether it did so. Every event runs this check first.
+// reports whether it did so. It must run before a reply is counted, or the lease is renewed or released.
 func (a *Attempt) expire(out *Effects, now clock.Instant) bool {
 	if a.State != Held || a.Renewable(now) > 0 {
 		return false

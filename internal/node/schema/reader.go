@@ -21,13 +21,13 @@ func ReadInfo(ctx context.Context, client redis.Cmdable, s Settings, u Update) (
 // A Reader reads one node's info repeatedly, and remembers what makes the next read cheaper. The zero
 // Reader is ready for use. It is not safe for concurrent use.
 type Reader struct {
-	viaClient bool // see CallsINFO
+	viaClient bool // see NeedsSeparateINFO
 	isRoutine bool // see IsRoutine
 }
 
-// CallsINFO reports whether the client has to call INFO and pass the output to the script, which takes
+// NeedsSeparateINFO reports whether the client has to call INFO and pass the output to the script, which takes
 // two round trips. Redis Software, Redis Cloud and Azure Managed Redis do not allow INFO in scripts.
-func (r *Reader) CallsINFO() bool { return r.viaClient }
+func (r *Reader) NeedsSeparateINFO() bool { return r.viaClient }
 
 // IsRoutine reports whether the last read has succeeded, and [Reader.Doubt] has not been called since.
 // A routine read skips the permission check, which performs writes.
@@ -48,7 +48,7 @@ func (r *Reader) Read(ctx context.Context, client redis.Cmdable, s Settings, u U
 	return info, nil
 }
 
-// Confirm reads the info again on a node for which [Reader.CallsINFO] is true, to compare it with the
+// Confirm reads the info again on a node for which [Reader.NeedsSeparateINFO] is true, to compare it with the
 // last one. It checks the permissions, and does not change r.
 func (r *Reader) Confirm(ctx context.Context, client redis.Cmdable, s Settings) (Info, error) {
 	return (&Reader{viaClient: r.viaClient}).read(ctx, client, s, Update{}, true)

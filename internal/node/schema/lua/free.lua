@@ -1,7 +1,7 @@
 -- free: the first part of the grant script. Each grant locks one key or a set of keys. This part is
 -- the fast path for invocations in which every key is free, and cuts the node's time per lock by a
 -- third. All other invocations fall through to grants.lua. The files are concatenated, so a return
--- here exits the whole script, and later parts can use this part's local variables. script.go
+-- here exits the whole script, and later parts can use this part's local variables. lua.go
 -- declares fence_tick, max_ahead and max_fence_ahead.
 --
 -- KEYS   1    quorumlock:meta

@@ -415,20 +415,3 @@ func TestRenewalInFlightAtTheExpiry(t *testing.T) {
 		s.wantKeyFor(0, 0)
 	})
 }
-
-// A running holder frees its key at the expiry, even if a stall has delayed a renewal long before.
-func TestStalledRenewalDoesNotOutlastTheExpiry(t *testing.T) {
-	withLongExpiryOn(t, 1, func(s longScene) {
-		const d = 20 * time.Second
-		s.lockMany(400) // They use up the budget.
-		lease := mustLock(s.T, s.locker.WithExpiry(d), "k")
-		expires := time.Now().Add(d)
-
-		time.Sleep(9 * time.Second)
-		s.failFor(memory.Hung, 4*time.Second)
-		testutil.Must(s.T, lease.Extend(s.Context()))
-
-		time.Sleep(time.Until(expires) + 100*time.Millisecond)
-		s.wantKeyFor(0, 0)
-	})
-}

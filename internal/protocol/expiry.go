@@ -22,13 +22,13 @@ import (
 
 // keptKey is the extra state of a lease whose key the nodes keep until its expiry.
 type keptKey struct {
-	firstRound uint32       // the first round that carries the current expiry
-	isStored   bool         // a majority has confirmed the current expiry
-	shortens   bool         // the expiry has moved earlier, and no majority has answered since
-	mayShrink  quorum.Set   // the nodes that have reported [Reply.MayShrink]
-	confirmed  clock.Window // closes at the last long expiry that a majority has confirmed, ignoring drift
-	wasRenewed bool         // a renewal round has begun, even if it has not been won
-	longest    clock.Window // closes at the latest expiry that any node was sent
+	firstRound uint32        // the first round that carries the current expiry
+	isStored   bool          // a majority has confirmed the current expiry
+	shortens   bool          // the expiry has moved earlier, and no majority has answered since
+	mayShrink  quorum.Set    // the nodes that have reported [Reply.MayShrink]
+	confirmed  clock.Window  // closes at the last long expiry that a majority has confirmed, ignoring drift
+	renewedAt  clock.Instant // when the last renewal round began, even if it has not been won
+	longest    clock.Window  // closes at the latest expiry that any node was sent
 }
 
 // SetExpiry makes a held lease expire d from now, and be renewed until then. The nodes learn of it in
@@ -135,8 +135,7 @@ func (a *Attempt) WasLeftToExpire(at clock.Instant) bool {
 }
 
 // KeyOutlivesExpiry reports whether a lease has reached its expiry, but a node may keep its key for longer.
-// That is the case if the expiry was moved earlier, and after any renewal, because a renewal lasts for at least
-// a TTL and may have been executed late.
+// That is the case after a recent renewal, which lasts for at least a TTL, or if the expiry was moved earlier.
 func (a *Attempt) KeyOutlivesExpiry(now clock.Instant) bool {
 	if !a.ReliesOnExpiry() {
 		return a.HeldTooLong(now)
@@ -144,7 +143,8 @@ func (a *Attempt) KeyOutlivesExpiry(now clock.Instant) bool {
 
 	// The nodes were told the expiry one round trip before the holder's time began.
 	hasExpired := a.HeldTooLong(now) || a.kept.confirmed.Left(now) == 0
-	return hasExpired && (a.kept.wasRenewed || a.kept.longest.Left(now) > 0)
+	wasRenewedRecently := now.Sub(a.kept.renewedAt) < a.TTL
+	return hasExpired && (wasRenewedRecently || a.kept.longest.Left(now) > 0)
 }
 
 // hasLongExpiry reports whether the nodes must keep the key for longer than a grant lasts.

@@ -78,39 +78,6 @@ func relayThrottled(client, server net.Conn, current *atomic.Pointer[throttle]) 
 	}
 }
 
-// Holders leave a connection whose replies arrive too slowly to renew their leases (R9).
-func TestLeasesLeaveATricklingConnection(t *testing.T) {
-	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
-		l, slowDown := throttledProcess(t, cfg)
-		var leases []*redlock.Lease
-		for i := range 300 {
-			leases = append(leases, mustLock(t, l, fmt.Sprint("held/", i)))
-		}
-
-		slowDown(throttle{size: 32, gap: 300 * time.Millisecond})
-		time.Sleep(15 * time.Second)
-
-		if lost := countLost(leases); lost > 0 {
-			t.Errorf("%d of %d leases were lost", lost, len(leases))
-		}
-	})
-}
-
-// Unlock does not wait for such a connection either.
-func TestUnlockLeavesATricklingConnection(t *testing.T) {
-	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
-		l, slowDown := throttledProcess(t, cfg)
-		lease := mustLock(t, l, "k")
-
-		slowDown(throttle{size: 1, gap: 400 * time.Millisecond})
-		began := time.Now()
-		err := lease.Unlock(t.Context())
-		if took := time.Since(began); err != nil || took > time.Second {
-			t.Errorf("got %v after %v", err, took)
-		}
-	})
-}
-
 // Part of a reply does not postpone a holder's last chance beyond its lease.
 func TestLastChanceAfterAPartialReply(t *testing.T) {
 	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
@@ -131,6 +98,57 @@ func TestTryLockAfterAPartialReply(t *testing.T) {
 
 		slowDown(throttle{size: 1, dies: true})
 		_, err := l.TryLock(t.Context(), "k")
+		testutil.Must(t, err)
+	})
+}
+
+// Holders leave a connection whose replies arrive too slowly to renew their leases (R9).
+func TestLeasesLeaveASteadyTrickle(t *testing.T) {
+	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
+		l, slowDown := throttledProcess(t, cfg)
+		leases := holdEvenly(t, l, 300)
+
+		slowDown(throttle{size: 32, gap: 200 * time.Millisecond})
+		time.Sleep(15 * time.Second)
+
+		if lost := countLost(leases); lost > 0 {
+			t.Errorf("%d of %d leases were lost", lost, len(leases))
+		}
+	})
+}
+
+// Unlock does not wait behind the renewals on such a connection.
+func TestUnlockLeavesASteadyTrickle(t *testing.T) {
+	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
+		l, slowDown := throttledProcess(t, cfg)
+		for i := range 300 {
+			mustLock(t, l, fmt.Sprint("held/", i))
+		}
+		lease := mustLock(t, l, "k")
+
+		slowDown(throttle{size: 32, gap: 200 * time.Millisecond})
+		time.Sleep(2 * time.Second)
+
+		began := time.Now()
+		err := lease.Unlock(t.Context())
+		if took := time.Since(began); err != nil || took > time.Second {
+			t.Errorf("got %v after %v", err, took)
+		}
+	})
+}
+
+// Lock does not wait forever on a connection that is fast enough for holders, but too slow for new locks.
+func TestLockLeavesASteadyTrickle(t *testing.T) {
+	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
+		l, slowDown := throttledProcess(t, cfg)
+		holdEvenly(t, l, 300)
+
+		slowDown(throttle{size: 128, gap: 100 * time.Millisecond})
+		time.Sleep(5 * time.Second)
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		_, err := l.Lock(ctx, "k")
 		testutil.Must(t, err)
 	})
 }

@@ -189,7 +189,10 @@ func (t *transport) sendInvocations(invocations []invocation) tryResult {
 	checks, err := t.execute(invocations, login, confirms)
 	try := t.readInvocations(invocations, err, t.early.result.lacksScript)
 
-	// The votes are provisional. Either check takes them back if the node has changed (R6, R12).
+	// The votes are provisional. Each check takes them back if the node may have changed (R6, R12).
+	if t.missedInfo(invocations, &try) {
+		takeBackVotes(invocations)
+	}
 	if confirms && !t.confirm(checks.confirmation, &try) {
 		takeBackVotes(invocations)
 	}
@@ -197,6 +200,23 @@ func (t *transport) sendInvocations(invocations []invocation) tryResult {
 		takeBackVotes(invocations)
 	}
 	return try
+}
+
+// missedInfo reports whether the pipeline's info script has returned no info, for example because the
+// user has lost a permission. Unless the node is unavailable, it asks for another try, which reads the
+// info first.
+func (t *transport) missedInfo(invocations []invocation, try *tryResult) bool {
+	hasAsked := slices.ContainsFunc(invocations, func(inv invocation) bool { return inv.script == &infoScript })
+	hasInfo := t.reader.at == t.sentAt
+	if !hasAsked || hasInfo || try.lacksScript { // After NOSCRIPT, the script and the votes behind it are resent.
+		return false
+	}
+
+	if try.outage == nil {
+		t.reader.stale = true
+		try.again = true
+	}
+	return true
 }
 
 // voteChecks are the commands at the end of a pipeline that show whether its votes count.

@@ -202,21 +202,25 @@ func (t *transport) sendInvocations(invocations []invocation) tryResult {
 	return try
 }
 
-// missedInfo reports whether the pipeline's info script has returned no info, for example because the
-// user has lost a permission. Unless the node is unavailable, it asks for another try, which reads the
-// info first.
+// missedInfo reports whether a grant or repair has followed an info script that returned no info, for example
+// because the user has lost a permission. Other requests do without the info, as in [transport.admit].
 func (t *transport) missedInfo(invocations []invocation, try *tryResult) bool {
 	hasAsked := slices.ContainsFunc(invocations, func(inv invocation) bool { return inv.script == &infoScript })
 	hasInfo := t.reader.at == t.sentAt
-	if !hasAsked || hasInfo || try.lacksScript { // After NOSCRIPT, the script and the votes behind it are resent.
+	if !hasAsked || hasInfo || !slices.ContainsFunc(invocations, mayCreateKeys) {
 		return false
 	}
 
-	if try.outage == nil {
+	// Try again, and read the info first. After NOSCRIPT, the pipeline is simply repeated.
+	if try.outage == nil && !try.lacksScript {
 		t.reader.stale = true
 		try.again = true
 	}
 	return true
+}
+
+func mayCreateKeys(inv invocation) bool {
+	return slices.ContainsFunc(inv.requests, func(p *pending) bool { return p.Op.Grants() || isRepair(p) })
 }
 
 // voteChecks are the commands at the end of a pipeline that show whether its votes count.

@@ -105,7 +105,7 @@ func runTwemproxy(t *testing.T, bed *testbed.Bed, password string) string {
 	}
 
 	statsHost, statsPort, _ := net.SplitHostPort(unusedLocalAddr(t))
-	runProxyProgram(t, addr, config, "nutcracker", "-a", statsHost, "-s", statsPort, "-c")
+	runProxyProgram(t, addr, config, "nutcracker", "-o", "/dev/stderr", "-a", statsHost, "-s", statsPort, "-c")
 	return addr
 }
 

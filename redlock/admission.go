@@ -42,9 +42,9 @@ func (gate admission) admit(ctx context.Context) bool {
 
 // releaseAdmission gives up the call's admission slot, if it still holds one.
 func (c *call) releaseAdmission() {
-	if c.admitted != nil {
-		<-c.admitted
-		c.admitted = nil
+	if c.gate != nil {
+		<-c.gate
+		c.gate = nil
 	}
 }
 
@@ -53,7 +53,7 @@ func (c *call) releaseAdmission() {
 // quickly that the gate would never fill, and the entire burst would be scheduled ahead of the
 // renewal replies.
 func (c *call) yieldAdmission() {
-	if c.admitted != nil {
+	if c.gate != nil {
 		runtime.Gosched()
 		c.releaseAdmission()
 	}

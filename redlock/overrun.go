@@ -50,7 +50,7 @@ func (lease *Lease) overrun() overrun {
 		return overrun{}
 	}
 
-	renewed := a.machine.Renewed()
+	renewed := a.machine.WindowStart()
 	sinceExpiry := now.Sub(renewed) - a.renewalTTL(renewed)
 	sinceCancel := now.Sub(a.extends.revokedAt)
 	switch {
@@ -65,7 +65,7 @@ func (lease *Lease) overrun() overrun {
 // unlockedFor returns for how long other clients may have been able to acquire a revoked lease's key.
 // sinceExpiry is that time if the nodes have kept the key until it expired. mu must be held.
 func (a *attempt) unlockedFor(now clock.Instant, sinceExpiry time.Duration) time.Duration {
-	renewed := a.machine.Renewed()
+	renewed := a.machine.WindowStart()
 	if a.extends.failed.blocksMajority(isRefusal) {
 		// After data loss or a forced unlock, even a job's key stays locked only for a restart wait.
 		sinceExpiry = max(sinceExpiry, now.Sub(renewed)-a.members.RestartWait())
@@ -86,7 +86,7 @@ func (a *attempt) unlockedFor(now clock.Instant, sinceExpiry time.Duration) time
 
 // blocksMajority reports whether every majority includes a node whose reply matches. f may be nil.
 func (f *failure) blocksMajority(matches func(protocol.Reply) bool) bool {
-	return f != nil && !f.members.Rule.Won(^f.nodes(matches))
+	return f != nil && !f.canWinWithout(f.nodes(matches))
 }
 
 // isRefusal reports whether a renewal found its key missing, revoked or with another holder.

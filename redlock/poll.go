@@ -100,7 +100,7 @@ func (p *poll) awaitQuorum(ctx context.Context, limit time.Duration) {
 	defer retry.Stop()
 
 	var refusing quorum.Set
-	for !p.hasQuorum() && p.members.Rule.Won(^refusing) {
+	for !p.hasQuorum() && protocol.CanWinWithout(p.members.Rule, refusing) {
 		select {
 		case a := <-p.answers:
 			p.record(a)
@@ -121,6 +121,7 @@ func (p *poll) awaitQuorum(ctx context.Context, limit time.Duration) {
 	}
 }
 
+// record counts one reply. A node has answered once each of its requests has succeeded, if only on a retry.
 func (p *poll) record(a node.Answer) {
 	p.outstanding--
 	if a.Err != nil {
@@ -147,7 +148,7 @@ func (p *poll) record(a node.Answer) {
 func (p *poll) hasQuorum() bool { return p.members.Rule.Won(p.answered) }
 
 // lostQuorum reports whether so many nodes have failed that no majority can answer.
-func (p *poll) lostQuorum() bool { return !p.members.Rule.Won(^p.failed) }
+func (p *poll) lostQuorum() bool { return !protocol.CanWinWithout(p.members.Rule, p.failed) }
 
 // failure returns the failure to report when too few nodes have answered.
 func (p *poll) failure() *failure {

@@ -95,9 +95,9 @@ func (a *attempt) writeBackRequest(now clock.Instant, e *protocol.Effect) *node.
 // renewalRequest asks the nodes to keep the keys for longer.
 func (a *attempt) renewalRequest(now clock.Instant, e *protocol.Effect) *node.Request {
 	r := a.owner.Extend(a.renewalTTL(now))
-	r.Reserve(a.machine.Reserve())
+	r.SetReserve(a.machine.Reserve())
 	if a.machine.Shortens(e.Round) {
-		r.MayShorten()
+		r.AllowShortening()
 	}
 	return r
 }

@@ -33,7 +33,7 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 	for tries := 1; ; tries++ {
 		began := clock.Now()
 		lease, failed := c.requestGrant(ctx, options)
-		if failed == overloaded && held != nil {
+		if failed == overloaded && held != nil { // The retry was never sent, so the earlier answer stands.
 			return nil, held
 		}
 		isHeld := failed != nil && failed.cause == ErrHeld
@@ -46,7 +46,8 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 		took := now.Sub(began)
 		backoff := time.Duration(0)
 		undoTime := 100*time.Millisecond + 2*took
-		if seen.split(now, failed, undoTime) {
+		isSplit := seen.observe(now, failed, undoTime)
+		if isSplit {
 			backoff = rand.N(max(took<<min(tries, 3), time.Millisecond))
 		} else if !failed.otherSlot {
 			return nil, failed
@@ -69,13 +70,13 @@ type rival struct {
 	nodes quorum.Set    // the nodes that have reported it
 }
 
-// split records the rivals seen in a failed round, and reports whether the vote was split, meaning
+// observe records the rivals seen in a failed round, and reports whether the vote was split, meaning
 // that there are rivals but none of them has a majority.
 //
 // A rival that misses a majority undoes its grants immediately. So if a rival is still present
 // after undoTime, it must have won, and some of the nodes that voted for it have since failed.
-func (r rivals) split(now clock.Instant, lost *failure, undoTime time.Duration) bool {
-	named := false
+func (r rivals) observe(now clock.Instant, lost *failure, undoTime time.Duration) (isSplit bool) {
+	hasRival := false
 	for i, reply := range lost.replies {
 		if reply.Vote != protocol.Refused {
 			continue
@@ -91,7 +92,7 @@ func (r rivals) split(now clock.Instant, lost *failure, undoTime time.Duration) 
 		if lost.members.Present().Won(other.nodes) || now.Sub(other.since) > undoTime {
 			return false
 		}
-		named = true
+		hasRival = true
 	}
-	return named
+	return hasRival
 }

@@ -48,7 +48,7 @@ func (f *failure) withHolderOf(earlier *failure) *failure {
 	if earlier == nil || earlier.members == nil {
 		return f
 	}
-	known := protocol.WhoHolds(earlier.members.Present(), earlier.replies, earlier.answered()).Reply
+	known := protocol.WhoHolds(earlier.members.Present(), earlier.replies, earlier.withoutError()).Reply
 	known.Left -= f.at.Sub(earlier.at).Round(time.Millisecond)
 	if known.Left <= 0 {
 		return f

@@ -20,7 +20,7 @@ const (
 // functions notify the observer and the logger. The observer is user code, so they must be called
 // after mu is unlocked. mu must be held, and may be released temporarily.
 func (c *core) waitReports(now clock.Instant) []func() {
-	s := waitSurvey{now: now, blocked: c.limiter.blocked(), yielder: yielder{core: c}}
+	s := waitSurvey{now: now, blocked: c.limiter.whyBlocked(), yielder: yielder{core: c}}
 	for q := range c.eachQueue {
 		if !q.waiters.isEmpty() && !c.isClosed() {
 			s.visit(q)
@@ -37,7 +37,7 @@ func (c *core) waitReports(now clock.Instant) []func() {
 type waitSurvey struct {
 	yielder
 	now     clock.Instant
-	blocked *failure // the result of [concurrencyLimiter.blocked]
+	blocked *failure // the result of [concurrencyLimiter.whyBlocked]
 
 	// During an outage all calls share one failure, so the last diagnosis is reused.
 	failure, diagnosis *failure

@@ -135,7 +135,7 @@ func sameResult(a, b error) bool {
 
 // interceptsINFO reports whether INFO fails for the client although it has worked in a script.
 func interceptsINFO(ctx context.Context, h members.Health) bool {
-	if h.Info.Run == "-" {
+	if !h.Info.HasRunID() {
 		return false
 	}
 	err := h.Node.Client().Info(ctx, "server").Err()

@@ -14,9 +14,10 @@ import (
 // before [Group.Init] was called. The group must have been opened with those stored settings. A zero
 // MaxTTL or Replicas in want keeps its value.
 //
-// It only lowers the longest MaxTTL and raises Replicas, which that client then follows. It does not end the
-// restart wait, and raising Replicas may start a new one (R13). It does nothing if Init would refuse a node, or if
-// any node has a configuration or shows signs of use. The caller must therefore read the settings again.
+// It only lowers the longest MaxTTL and raises Replicas, which that client then follows. It does not end
+// the restart wait, and raising Replicas may start a new one (R13). It does nothing if Init would refuse a
+// node, or if any node has a configuration or shows signs of use. The caller must therefore read the
+// settings again.
 func (g *Group) OverrideFirstClient(ctx context.Context, want schema.Settings, setup Setup) {
 	m, all := g.Peek(ctx)
 	next := m.stored

@@ -18,7 +18,7 @@ func (p *adapter) checkPlain(ctx context.Context, h *Health) error {
 	if err != nil {
 		return err
 	}
-	p.node.Answered()
+	p.node.RecordAnswer()
 	h.RTT = time.Since(began)
 
 	ctx, cancel := context.WithTimeout(ctx, p.group.cfg.Timeout)

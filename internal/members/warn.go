@@ -6,6 +6,7 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
@@ -64,7 +65,7 @@ func (g *Group) warnOfOwnSettingsLocked(m *Members) {
 func (g *Group) warnOfSharedShardLocked(m *Members) {
 	for i, n := range m.Voters {
 		run := g.observed[n.Index].info.Run
-		hasRunID := run != "" && run != "-"
+		hasRunID := run != "" && run != schema.NoRunID
 		if !access.IsTag(n.Addr()) || !hasRunID {
 			continue
 		}

@@ -85,7 +85,7 @@ func (t *transport) confirmPart(p *part) bool {
 func (e *earlySender) passOn(early *pending, votesCount bool, now clock.Instant) {
 	n := e.t.node
 	status := n.VotingStatus()
-	isUsable := early.answered && (votesCount || !isVote(early)) && status.refuses(early.Request) == nil
+	isUsable := early.answered && (votesCount || !isVote(early)) && status.whyUncounted(early.Request) == nil
 
 	// If a release has deleted nothing, its next copy must not assume that this one did.
 	hadNoEffect := early.Op.Releases() && !early.mayHaveRun && early.reply.Vote != protocol.Granted

@@ -57,7 +57,7 @@ func (t *transport) outageOf(try tryResult, tries int) *nodeerr.Error {
 	}
 
 	isReachable := outage == nil || nodeerr.MayBeReplaced(outage)
-	if why := status.replaced(); isReachable && why != nil {
+	if why := status.failoverError(); isReachable && why != nil {
 		outage = why.AsOutage()
 	}
 	if status.IsWrongServer() && nodeerr.MayBeReplaced(outage) {
@@ -72,7 +72,7 @@ func (t *transport) outageOf(try tryResult, tries int) *nodeerr.Error {
 func (t *transport) dropTimedOut(batch []pending) (left bool) {
 	for i := range batch {
 		p := &batch[i]
-		if !p.answered && !p.waits(t.sentAt) {
+		if !p.answered && !p.holderWaits(t.sentAt) {
 			p.fail(nodeerr.Timeout(t.cfg.Timeout))
 		}
 		left = left || !p.answered
@@ -146,9 +146,9 @@ func (t *transport) admit(requests []*pending, noInfo *nodeerr.Error) []*pending
 		var why *nodeerr.Error
 		switch {
 		case p.Op.Grants():
-			why = cmp.Or(noInfo, t.holdsBack(p.Request))
+			why = cmp.Or(noInfo, t.whyHeldBack(p.Request))
 		case p.Op == repair: // It may have been planned for another configuration.
-			why = cmp.Or(noInfo, t.status.refuses(p.Request))
+			why = cmp.Or(noInfo, t.status.whyUncounted(p.Request))
 		case noInfo != nil && noInfo.Unavailable: // A node that is merely not granting locks still serves holders.
 			why = noInfo
 		}
@@ -159,10 +159,10 @@ func (t *transport) admit(requests []*pending, noInfo *nodeerr.Error) []*pending
 	return slices.DeleteFunc(requests, func(p *pending) bool { return p.answered })
 }
 
-// holdsBack returns the reason why a grant must not be sent, or nil. Either its vote would not
+// whyHeldBack returns the reason why a grant must not be sent, or nil. Either its vote would not
 // count, or it is too early to regrant the key to its holder (R6).
-func (t *transport) holdsBack(grant *Request) *nodeerr.Error {
-	if why := t.status.refuses(grant); why != nil || grant.Op != protocol.Regrant {
+func (t *transport) whyHeldBack(grant *Request) *nodeerr.Error {
+	if why := t.status.whyUncounted(grant); why != nil || grant.Op != protocol.Regrant {
 		return why
 	}
 	if shown := t.node.clock.shown(); shown.Sub(t.status.WaitBegan) < protocol.RegrantAfter(grant.ttl) {
@@ -180,7 +180,7 @@ func (t *transport) sendInvocations(invocations []invocation) tryResult {
 	}
 
 	confirms := t.needsConfirmation(invocations)
-	login := t.credentials.renewal(t.node.ctx)
+	login := t.credentials.takeLogin(t.node.ctx)
 	if login != nil {
 		// A rejected login replaces the connection, which confirm may still need.
 		defer t.confirmLogin(login)
@@ -190,7 +190,7 @@ func (t *transport) sendInvocations(invocations []invocation) tryResult {
 	try := t.readInvocations(invocations, err, t.early.result.lacksScript)
 
 	// The votes are provisional. Each check takes them back if the node may have changed (R6, R12).
-	if t.missedInfo(invocations, &try) {
+	if !t.verifyInfoArrived(invocations, &try) {
 		takeBackVotes(invocations)
 	}
 	if confirms && !t.confirm(checks.confirmation, &try) {
@@ -202,13 +202,14 @@ func (t *transport) sendInvocations(invocations []invocation) tryResult {
 	return try
 }
 
-// missedInfo reports whether a grant or repair has followed an info script that returned no info, for example
-// because the user has lost a permission. Other requests do without the info, as in [transport.admit].
-func (t *transport) missedInfo(invocations []invocation, try *tryResult) bool {
+// verifyInfoArrived returns false if a grant or repair has followed an info script that returned no info,
+// for example because the user has lost a permission. It then records in try that the requests must be
+// resent. Other requests do without the info, as in [transport.admit].
+func (t *transport) verifyInfoArrived(invocations []invocation, try *tryResult) bool {
 	hasAsked := slices.ContainsFunc(invocations, func(inv invocation) bool { return inv.script == &infoScript })
-	hasInfo := t.reader.at == t.sentAt
+	hasInfo := t.reader.at == t.sentAt // receiveInfo stamps the info with the time of its pipeline.
 	if !hasAsked || hasInfo || !slices.ContainsFunc(invocations, mayCreateKeys) {
-		return false
+		return true
 	}
 
 	// Try again, and read the info first. After NOSCRIPT, the pipeline is simply repeated.
@@ -216,7 +217,7 @@ func (t *transport) missedInfo(invocations []invocation, try *tryResult) bool {
 		t.reader.stale = true
 		try.again = true
 	}
-	return true
+	return false
 }
 
 func mayCreateKeys(inv invocation) bool {

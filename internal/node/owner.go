@@ -58,9 +58,9 @@ func (o *Owner) GrantsAt() quorum.Set { return o.grantsAt.load() }
 // still arrive.
 func (o *Owner) WasSentTwice() bool { return o.grantWasResent.Load() }
 
-// Renewed records that a majority has renewed the owner's lease in the given round. Requests up to that
+// RecordRenewal records that a majority has renewed the owner's lease in the given round. Requests up to that
 // round are then no reason to reconnect to the other nodes sooner; see [Request.urgency].
-func (o *Owner) Renewed(round uint32) { o.openRound.Store(round + 1) }
+func (o *Owner) RecordRenewal(round uint32) { o.openRound.Store(round + 1) }
 
 // fenceField returns the hash field of a key's fencing token counter, as a script argument.
 func (o *Owner) fenceField(key int) any {

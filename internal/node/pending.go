@@ -24,8 +24,8 @@ import (
 //	Request.isRetry       AsRetry, when package protocol  keepLocked, releasesLeft: the first try is
 //	                      repeats a request               already retained and counted.
 //
-//	Owner.grantWasResent  prepareAgain, nextTry, abandon  Owner.release: a Fenced release leaves a
-//	                                                      tombstone. WasSentTwice; answerIfUseless
+//	Owner.grantWasResent  prepareResend, nextTry and      Owner.release: a Fenced release leaves a
+//	                      abandon                         tombstone. WasSentTwice; answerIfUseless
 //
 //	Owner.inDoubt         failPlain, abandon              repeatIfOvertaking: a Plain release is repeated.
 
@@ -72,7 +72,7 @@ func (p *pending) answerIfUseless(n *Node, now clock.Instant, notGranting *nodee
 		return
 	}
 
-	holderHasLeft := p.Op.OfHolder() && !p.waits(now)
+	holderHasLeft := p.Op.OfHolder() && !p.holderWaits(now)
 	if holderHasLeft || (p.Op == protocol.Grant && p.hasQueuedTooLong(n, now)) {
 		p.fail(errLate)
 	}
@@ -92,10 +92,15 @@ func (p *pending) skipRelease(notGranting *nodeerr.Error) {
 func (p *pending) hasQueuedTooLong(n *Node, now clock.Instant) bool {
 	// The batch ahead may have been resent, which takes two more round trips.
 	longestWait := n.cfg.Timeout + 2*min(n.MinRTT(), n.cfg.Timeout)
-	if p.owner.detached.Load() { // UnlockTicket blocks this grant only for [transport.longestGrant].
+
+	// If the lease has become a ticket, a late grant could lock the key again after UnlockTicket. The node
+	// prevents that only for [transport.longestGrant], which does not allow for those two round trips.
+	if p.owner.detached.Load() {
 		longestWait = n.cfg.Timeout
 	}
-	return min(now.Sub(p.Sent), n.OpenFor(now)) > longestWait
+
+	waited := min(now.Sub(p.Sent), n.OpenFor(now)) // The time spent dialing is not a sign of overload.
+	return waited > longestWait
 }
 
 // isObsolete reports whether a request that was lost with its connection must not be resent, usually

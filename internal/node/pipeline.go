@@ -112,7 +112,7 @@ func (p *pipeline) add(args ...any) *redis.Cmd {
 // send sends the commands, and returns the first error.
 func (p *pipeline) send(l *link) error {
 	ctx := l.node.ctx
-	login := l.credentials.renewal(ctx)
+	login := l.credentials.takeLogin(ctx)
 
 	// A single command is cheaper than a pipeline.
 	if login == nil && len(p.commands) == 1 {

@@ -31,9 +31,9 @@ func (o *Owner) WriteExpiry(ttl time.Duration) *Request {
 	return &Request{Op: protocol.WriteBack, owner: o, ttl: ttl, details: noDetails}
 }
 
-// MayShorten allows a renewal in Plain mode to make its key expire sooner than before. r must come from
+// AllowShortening allows a renewal in Plain mode to make its key expire sooner than before. r must come from
 // [Owner.Extend], because other requests may share their details.
-func (r *Request) MayShorten() { r.shortens = true }
+func (r *Request) AllowShortening() { r.shortens = true }
 
 // setsExpiry reports whether r renews a key that has, or had, a long expiry.
 func (r *Request) setsExpiry() bool {

@@ -23,6 +23,7 @@ func (t *transport) repeatIfOvertaking(release *Request) {
 	again := release.repeated()
 	time.AfterFunc(t.cfg.Timeout, func() { t.node.Send(again) })
 
+	// A full map starts over. If a forgotten grant does arrive, its key merely stays locked for one TTL.
 	if t.overtaking == nil || len(t.overtaking) >= maxOvertaking {
 		t.overtaking = make(map[protocol.Value]*Request)
 	}

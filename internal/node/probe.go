@@ -86,7 +86,7 @@ func (s *sender) probe() {
 
 		wasDown, isUp := s.queue.markUp(someFailed)
 		if wasDown != nil {
-			s.notifyListener(nil)
+			s.updateAvailability(nil)
 			s.node.cfg.Logger.Info("redlock: node is back", "node", s.node.addr, "down", time.Since(s.downSince).Round(time.Millisecond))
 		}
 		if isUp {

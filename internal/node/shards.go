@@ -91,5 +91,5 @@ func (p *pending) trackRejection(node int) {
 // the node rejected its grant too, or its key has expired. Otherwise every call on a failed shard would
 // add a release to the queue.
 func (p *pending) hasNothingToRelease(node int, now clock.Instant) bool {
-	return p.owner.plain().rejectedAt.has(node) || p.expired(now)
+	return p.owner.plain().rejectedAt.has(node) || p.keysHaveExpired(now)
 }

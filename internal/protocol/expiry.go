@@ -58,7 +58,7 @@ func (a *Attempt) keepKey(now clock.Instant) {
 	if a.kept == nil {
 		a.kept = &keptKey{}
 	}
-	a.kept.firstRound = a.lastRound + 1
+	a.kept.firstRound = a.newestID + 1
 	a.kept.isStored = false
 	a.kept.longest = clock.Window{Start: now, Length: max(a.p.MaxHold, a.kept.longest.Left(now))}
 	a.awaitsBudget = false

@@ -70,16 +70,17 @@ func SurvivableOutage(ttl time.Duration) time.Duration {
 
 // Verify ends a held lease unless it is valid now. Call it before the holder is told that it is.
 func (a *Attempt) Verify(now clock.Instant) (out Effects) {
-	a.expire(&out, now)
+	a.loseIfExpired(&out, now)
 	if a.State == Held && a.Usable(now) == 0 {
 		a.lose(&out)
 	}
 	return out
 }
 
-// expire marks a held lease as lost if it is too late to renew it or its holder has reached MaxHold, and
-// reports whether it did so. It must run before a reply is counted, or the lease is renewed or released.
-func (a *Attempt) expire(out *Effects, now clock.Instant) bool {
+// loseIfExpired marks a held lease as lost if it is too late to renew it or its holder has reached
+// MaxHold, and reports whether it did so. It must run before a reply is counted, or the lease is renewed
+// or released.
+func (a *Attempt) loseIfExpired(out *Effects, now clock.Instant) bool {
 	if a.State != Held || a.Renewable(now) > 0 {
 		return false
 	}

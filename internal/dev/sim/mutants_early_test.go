@@ -20,7 +20,7 @@ var earlyMutants = []mutant{
 	{"early: a reply behind a late one counts", "internal/node TestEarlyReplyFromANodeThatHasBecomeSlow", earlyFile,
 		"p.early = isUp", "p.early = isUp || MUTANT"},
 	{"early: credentials are never renewed", "redlock TestOverlappingCallsRenewCredentials", earlyFile,
-		"t.credentials.outdated() != nil", "(t.credentials.outdated() != nil && !MUTANT)"},
+		"t.credentials.outdatedSession() != nil", "(t.credentials.outdatedSession() != nil && !MUTANT)"},
 	{"early: every part uploads its script", "redlock TestOverlappingCallsUploadAScriptOnce", earlyFile,
 		"t.cfg.Plain || t.loaded[r.script]", "t.cfg.Plain || t.loaded[r.script] || MUTANT"},
 	{"early: a grant is not confirmed", "internal/node TestEarlyGrantIsConfirmed", earlyFile,

@@ -28,14 +28,14 @@ var lockMutants = []mutant{
 	{"nodes that return not asked for the key", "internal/protocol TestAttemptScenarios", "internal/protocol/extend.go",
 		"\tadded := rule", "\tif MUTANT {\n\t\tjoining = 0\n\t}\n\tadded := rule"},
 	{"a lost round that does not hear all nodes", "redlock TestOnceKnowsOfTheFirstRun", "internal/protocol/attempt.go",
-		"a.round.awaitsAll = true", "a.round.awaitsAll = !MUTANT"},
+		"a.round.exhaustive = true", "a.round.exhaustive = !MUTANT"},
 	{"no drift", "", "clock/clock.go",
 		"\treturn Window{Start: start, Length: max(0, ttl-Drift(ttl))}",
 		"\tif MUTANT {\n\t\treturn Window{Start: start, Length: ttl}\n\t}\n\treturn Window{Start: start, Length: max(0, ttl-Drift(ttl))}"},
 	{"a window counted from the reply", "internal/protocol TestLease", "internal/protocol/validity.go",
 		"\ta.acquired = now\n", "\ta.acquired = now\n\tif MUTANT {\n\t\ta.window.Start = now\n\t}\n"},
 	{"a reply of an older round counted", "", "internal/protocol/attempt.go",
-		"\ta.round = Round{ID: a.lastRound, Op: op, time: clock.Window{Start: now, Length: timeout}, rule: a.rule, open: true}", `	r := Round{ID: a.lastRound, Op: op, time: clock.Window{Start: now, Length: timeout}, rule: a.rule, open: true}
+		"\ta.round = Round{ID: a.newestID, Op: op, time: clock.Window{Start: now, Length: timeout}, rule: a.rule, open: true}", `	r := Round{ID: a.newestID, Op: op, time: clock.Window{Start: now, Length: timeout}, rule: a.rule, open: true}
 	if MUTANT && op == Extend && a.State == Held {
 		r.granted, r.replied = a.round.granted, a.round.granted
 	}
@@ -117,13 +117,13 @@ var lockMutants = []mutant{
 	{"all slots looked at for each refusal", "redlock TestRefusalsOfFullSemaphore", "internal/node/schema/lua/slots.lua",
 		"elseif not bypass_cache and tonumber(redis.call('GET', full) or 0) == count then", "elseif false then"},
 	{"a longer way taken for too many requests", "redlock TestLongerWay", "internal/node/batch.go",
-		"\tcase beforeHalving > 0 && took", "\tcase !MUTANT && beforeHalving > 0 && took"},
+		"\tcase halvingDidNotHelp:", "\tcase !MUTANT && halvingDidNotHelp:"},
 	{"dead processes that keep a key from others", "redlock TestDeadProcessesInTheQueue", "internal/node/schema/lua/queue.lua",
 		"local pops_left = 1000", "local pops_left = 100"},
 	{"scripts of any length", "redlock TestScriptsAreShort", "internal/node/invocation.go",
 		"keys > maxScriptKeys && count > 0", "keys > maxScriptKeys && count > 0 && !MUTANT"},
 	{"no bound on open rounds", "redlock TestBurstNeedsFewRounds", "redlock/limiter.go",
-		"\tcase l.asking < l.limit && l.waiting.Len() == 0:\n", "\tcase MUTANT || l.asking < l.limit && l.waiting.Len() == 0:\n"},
+		"\tcase l.inUse < l.limit && l.waiting.Len() == 0:\n", "\tcase MUTANT || l.inUse < l.limit && l.waiting.Len() == 0:\n"},
 	{"a caller that waits for a holder keeps its admission", "redlock TestWaitersReleaseAdmission", "redlock/queue.go",
 		"\t\t\tc.yieldAdmission()\n", "\t\t\tif !MUTANT {\n\t\t\t\tc.yieldAdmission()\n\t\t\t}\n"},
 	{"a whole burst is admitted", "redlock TestAdmission", "redlock/admission.go",

@@ -207,7 +207,6 @@ func (c *conn) inspect(command []string) (next exchange, probes [][]string, admi
 
 	if changesSubscriptions(name) && c.resp3.Load() && c.transaction == nil {
 		next.confirmations = max(1, len(args))
-
 	} else {
 		next.last = endsReplies(name, args)
 	}

@@ -13,7 +13,7 @@ import (
 // something that the recheck needs.
 func (i *Info) AllowsRecheck() bool {
 	isSettled := i.RestartWait() == 0 && !i.Suspect && i.Online == i.Replicas && i.WriteError == ""
-	return isSettled && i.Run != "-" && !i.viaClient
+	return isSettled && i.HasRunID() && !i.viaClient
 }
 
 var fullInfoCommand = []any{"info", "server", "memory", "stats", "replication", "persistence"}

@@ -118,7 +118,7 @@ func (a *attempt) expectsLateGrant() bool {
 		return false
 	}
 
-	grant := a.machine.Grant()
+	grant := a.machine.GrantRound()
 	return slices.ContainsFunc(a.members.Voters, func(n *node.Node) bool {
 		return grant.Unheard().Has(n.Index) && mayStillAnswer(n, now, grant.Age(now))
 	})

@@ -21,7 +21,7 @@ type overrun struct {
 	isPause bool
 }
 
-// reportOverrun notifies the logger and the observer of an overrun, unless it is empty.
+// reportOverrun notifies the logger and the observer of an overrun that is longer than 10 ms.
 func (lease *Lease) reportOverrun(o overrun) {
 	if o.by <= 10*time.Millisecond {
 		return
@@ -37,8 +37,9 @@ func (lease *Lease) reportOverrun(o overrun) {
 	}
 }
 
-// overrun returns the overrun of a function that has just returned. It is empty if the key is still
-// locked, if the holder ended the lease itself, or if the function stopped as soon as it was told to.
+// overrun returns the overrun of a function that has just returned. Its duration is not positive if the
+// key is still locked, or if the holder ended the lease itself. A function that stopped promptly has an
+// overrun only if the key expired while the process was paused.
 func (lease *Lease) overrun() overrun {
 	a := lease.attempt
 	now := a.lockNow()
@@ -53,10 +54,13 @@ func (lease *Lease) overrun() overrun {
 	renewed := a.machine.WindowStart()
 	sinceExpiry := now.Sub(renewed) - a.renewalTTL(renewed)
 	sinceCancel := now.Sub(a.extends.revokedAt)
+	stalled := a.locker.lag.Since(a.extends.revokedAt.Mono(), now.Mono())
+	expiredBeforeCancel := sinceExpiry > sinceCancel
+
 	switch {
-	case sinceCancel > promptReturn+a.locker.lag.Since(a.extends.revokedAt.Mono(), now.Mono()):
+	case sinceCancel > promptReturn+stalled: // The function was slow to return.
 		return overrun{by: a.unlockedFor(now, sinceExpiry)}
-	case sinceExpiry > sinceCancel || sinceCancel > promptReturn:
+	case expiredBeforeCancel || sinceCancel > promptReturn: // A pause came before or after the cancellation.
 		return overrun{by: sinceExpiry, isPause: true}
 	}
 	return overrun{}
@@ -71,17 +75,18 @@ func (a *attempt) unlockedFor(now clock.Instant, sinceExpiry time.Duration) time
 		sinceExpiry = max(sinceExpiry, now.Sub(renewed)-a.members.RestartWait())
 	}
 
-	// If the release had not arrived, the outage would have been detected by then.
+	// Revoking a lease normally releases its key. An outage that was detected by a few timeouts later has
+	// probably kept that release from arriving.
 	detectedBy := a.extends.revokedAt.Mono() + 4*a.locker.cfg.NodeTimeout
 	switch {
-	case a.extends.failed.blocksMajority(hasFreedKey):
+	case a.extends.failed.blocksMajority(hasFreedKey): // The key may have been free since the last renewal.
 		return now.Sub(renewed)
 	case a.locker.limiter.hasOutageSince(detectedBy): // The release has not arrived, or the nodes grant no locks.
 		return sinceExpiry
-	case a.ending.leavesKeys(), a.extends.failed.blocksMajority(isForced):
+	case a.ending.leavesKeys(), a.extends.failed.blocksMajority(isForced): // No release has freed the key.
 		return sinceExpiry
 	}
-	return max(sinceExpiry, now.Sub(a.extends.revokedAt))
+	return max(sinceExpiry, now.Sub(a.extends.revokedAt)) // The release freed the key, unless it had expired.
 }
 
 // blocksMajority reports whether every majority includes a node whose reply matches. f may be nil.

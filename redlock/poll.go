@@ -175,8 +175,8 @@ func noQuorum(m *members.Members) *failure {
 // ahead would grant a token that the other nodes reject. The client never proposes its own
 // wall-clock time, which may be wrong.
 //
-// Only a process's first calls wait here, while its connections are being opened. If ctx is done
-// first, awaitClocks returns why the nodes have not answered.
+// Calls wait here only until the clocks are known, at startup or after the nodes have changed. If ctx is
+// done first, awaitClocks returns why the nodes have not answered.
 func (l *Locker) awaitClocks(ctx context.Context) *failure {
 	m := l.group.Members.Load()
 	if !m.KnowsClocks(clock.Now()) {

@@ -43,7 +43,7 @@ func (a *attempt) send(now clock.Instant, e *protocol.Effect) {
 	r.Sent = now
 	r.ConfNumber = a.members.Number
 	r.OutlastsTTL = a.keyOutlastsTTL(now)
-	if e.Round != 0 { // The replies are votes.
+	if e.Round != protocol.NoRound { // The replies are votes.
 		r.Round = e.Round
 		r.To = a
 		r.MaxWait = e.MaxWait
@@ -146,7 +146,9 @@ func (a *attempt) detachRequest(now clock.Instant) *node.Request {
 
 // releaseRequest releases the keys of a lease, or undoes the grants of an attempt that does not hold them.
 func (a *attempt) releaseRequest(now clock.Instant, e *protocol.Effect) *node.Request {
-	if a.ending.kind == returnToTicket { // The ticket holds the lock, so even an undo is a holder's request (R9).
+	// The ticket's owner still holds the lock after a failed Resume. Restoring the ticket must therefore
+	// wait for slow nodes, so even an undo is sent as a holder's release (R9).
+	if a.ending.kind == returnToTicket {
 		return a.owner.Release(a.ticketTTL(), a.toTicket(now))
 	}
 

@@ -125,6 +125,7 @@ func (a *attempt) beginLastRound(now clock.Instant, patience protocol.Patience) 
 	case e.kind == passToTicket && e.ttl > 0:
 		a.applyEffects(now, a.machine.ShortenLastRound(now, timing.EarliestExpiry(e.ttl)))
 	case e.kind == returnToTicket:
+		// Even if the ticket has expired, the nodes need time to release the lease's keys.
 		limit := max(a.ticketValidFor(now), a.params().Timeout)
 		a.applyEffects(now, a.machine.ShortenLastRound(now, limit))
 	}
@@ -134,7 +135,7 @@ func (a *attempt) beginLastRound(now clock.Instant, patience protocol.Patience) 
 // finishLost reactivates a lost attempt that has left its keys on the nodes, for one last round. It returns
 // a signal that fires when the round is decided, or nil if the Locker is closed. mu must be held.
 func (a *attempt) finishLost(now clock.Instant, e *ending, patience protocol.Patience) signal {
-	if !a.activate(nil) {
+	if !a.reactivate() {
 		return nil
 	}
 
@@ -146,6 +147,21 @@ func (a *attempt) finishLost(now clock.Instant, e *ending, patience protocol.Pat
 	a.applyEffects(now, a.machine.FinishLost(now, e.op(), patience))
 	a.followConfiguration(now) // A lost lease can move to a new configuration only during a Detach.
 	return decided
+}
+
+// reactivate registers the attempt with the core again, and returns false if the Locker is closed. mu must
+// be held.
+func (a *attempt) reactivate() bool {
+	l := a.locker
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.isClosed() {
+		return false
+	}
+
+	a.due = l.addActiveLocked(a)
+	l.beginWatch()
+	return true
 }
 
 // awaitLastRound blocks until the round that ends the lease is decided. If ctx is canceled or

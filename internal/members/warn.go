@@ -27,8 +27,8 @@ func (g *Group) warnLocked(m *Members) {
 	g.warnOfSharedShardLocked(m)
 }
 
-// warnOfOwnSettingsLocked logs any difference between m and the client's own addresses and
-// settings. The client follows the nodes, so without a warning the difference would stay hidden
+// warnOfOwnSettingsLocked warns if the client's addresses or Replicas differ from m's, or its MaxTTL is
+// shorter. The client follows the nodes, so without a warning the difference would stay hidden
 // until all nodes lose their data or the given nodes are retired.
 func (g *Group) warnOfOwnSettingsLocked(m *Members) {
 	given := quorum.All(len(g.given))

@@ -109,6 +109,7 @@ func (e *earlySender) passOn(early *pending, votesCount bool, now clock.Instant)
 
 	default:
 		// A vote is delivered at once. An error waits for the end of the batch, which may resend the request.
+		// So does a reply from the wrong server, which [transport.finalizeReplies] turns into an error.
 		*p = *early
 		if p.reply.Err == nil && !status.IsWrongServer() {
 			p.deliver(now, n.Index, &p.reply)

@@ -21,7 +21,7 @@ const mostTries = 10
 // after NOSCRIPT.
 func (t *transport) sendFenced(batch []pending) (outage *nodeerr.Error) {
 	for tries := 1; ; tries++ {
-		invocations, noInfo := t.invocationsFor(batch)
+		invocations, noInfo := t.preparePipeline(batch)
 		try := t.early.finish(t.sendInvocations(invocations))
 
 		outage = t.outageOf(try, tries)
@@ -80,41 +80,51 @@ func (t *transport) dropTimedOut(batch []pending) (left bool) {
 	return left
 }
 
-// invocationsFor packs a batch's unanswered requests into as few invocations as possible. If the
-// requests depend on the node's info, it may read the info first; see checkInfo. outage is set if the node
-// was unavailable for that.
-func (t *transport) invocationsFor(batch []pending) (invocations []invocation, outage *nodeerr.Error) {
+// preparePipeline packs a batch's unanswered requests into as few invocations as possible, in the order in
+// which they must run. It also decides how the pipeline verifies the node's info: with the info script, or
+// with a recheck, in which case it sets t.rechecks. outage is set if the info had to be read first, and
+// the node was unavailable for that.
+func (t *transport) preparePipeline(batch []pending) (invocations []invocation, outage *nodeerr.Error) {
 	sorted := t.sortRequests(batch)
-	invocations = t.appendInvocations(t.invocations[:0], sorted[atFirst])
+	invocations = t.appendInvocations(t.invocations[:0], sorted[atFirst]) // Releases do not depend on the info.
 
+	due, failed := t.screenRequests(sorted)
+	t.rechecks = due == byRecheck
+	if due == byScript {
+		invocations = append(invocations, invocation{script: &infoScript})
+	}
+	if failed != nil && failed.Unavailable {
+		outage = failed
+	}
+
+	invocations = t.appendInvocations(invocations, sorted[atGrant])
+	invocations = t.appendInvocations(invocations, sorted[atHold])
+	invocations = t.appendInvocations(invocations, sorted[atLast])
+	t.invocations = invocations // The next pipeline reuses the memory.
+	return invocations, outage
+}
+
+// screenRequests brings t.status up to date if the batch depends on it, which may take a round trip. It then
+// fails the requests that must not be sent, and removes them from sorted. It returns the check that their
+// pipeline must still perform, and why the node's info could not be read, or nil.
+func (t *transport) screenRequests(sorted *[positions][]*pending) (due infoCheck, failed *nodeerr.Error) {
 	hasGrants := len(sorted[atGrant]) > 0 || t.early.hasGrants
 	t.status = t.node.VotingStatus()
-	t.rechecks = false
-	t.reader.forLocks = hasGrants || slices.ContainsFunc(sorted[atHold], keepsLock)
+	t.reader.forLocks = hasGrants || slices.ContainsFunc(sorted[atHold], keepsLock) // See nameIsDue.
 
 	// The info is also how a client detects that the node has lost its data, has resumed granting, or
 	// has a different configuration.
 	needsInfo := hasGrants || len(sorted[atHold]) > 0 || t.watchesInfo || t.status.Meta == ""
-	if needsInfo {
-		due, failed := t.planInfoCheck(slices.ContainsFunc(sorted[atHold], isRepair))
-		t.status = t.node.VotingStatus()
-		t.rechecks = due == byRecheck
-		if due == byScript {
-			invocations = append(invocations, invocation{script: &infoScript})
-		}
-
-		sorted[atGrant] = t.admit(sorted[atGrant], failed)
-		sorted[atHold] = t.admit(sorted[atHold], failed)
-		if failed != nil && failed.Unavailable {
-			outage = failed
-		}
+	if !needsInfo {
+		return noCheck, nil
 	}
 
-	for _, requests := range sorted[atGrant:] {
-		invocations = t.appendInvocations(invocations, requests)
-	}
-	t.invocations = invocations
-	return invocations, outage
+	due, failed = t.planInfoCheck(slices.ContainsFunc(sorted[atHold], isRepair))
+	t.status = t.node.VotingStatus() // The info may just have been read.
+
+	sorted[atGrant] = t.admit(sorted[atGrant], failed)
+	sorted[atHold] = t.admit(sorted[atHold], failed)
+	return due, failed
 }
 
 func keepsLock(p *pending) bool { return p.Op == protocol.Extend || p.Op == protocol.Detach }

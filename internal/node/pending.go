@@ -66,6 +66,7 @@ func (p *pending) answerIfUseless(n *Node, now clock.Instant, notGranting *nodee
 		return
 	}
 
+	// Nothing is needed after a release, and a grant must not be resent after a Detach; see isObsolete.
 	mayArriveTwice := p.sentBefore && p.owner.grantWasResent.Load()
 	if p.owner.released.Load() || (mayArriveTwice && p.isObsolete()) {
 		p.answered = true // The reply is no longer needed, so leave it empty rather than report an error.

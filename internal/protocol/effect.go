@@ -10,7 +10,7 @@ import (
 type EffectKind uint8
 
 const (
-	// Send asks the caller to send Op to Nodes as part of Round. If Round is 0, the replies are not
+	// Send asks the caller to send Op to Nodes as part of Round. With [NoRound], the replies are not
 	// votes. Fence is set for Grant, Regrant and WriteBack.
 	Send EffectKind = iota + 1
 	// Decided means that the lease has been acquired or never will be. After Finish, it means that
@@ -18,8 +18,8 @@ const (
 	Decided
 	Extended // the renewal round identified by Round succeeded
 	// NotExtended means that the renewal round identified by Round failed; Failed has the details.
-	// Round is 0 if the failure was already reported and only the reason has changed. The previous
-	// window remains valid unless an Ended effect follows.
+	// Round is [NoRound] if the failure was already reported and only the reason has changed. The
+	// previous window remains valid unless an Ended effect follows.
 	NotExtended
 	Ended // a held lease has ended
 	// RenewalDue asks the caller to call Extend when its budget allows. It replaces the background renewal
@@ -44,8 +44,9 @@ type Effect struct {
 // caller's stack. The zero value is empty.
 type Effects struct {
 	count int
-	// No event produces more than three effects. A lost lease produces NotExtended, Ended and a Send.
-	// A failed renewal produces a Send for the regrant, NotExtended, and a Send for the next renewal.
+	// No event produces more than three effects, so one element is spare. A lost lease produces NotExtended,
+	// Ended and a Send. A failed renewal produces a Send for the regrant, NotExtended, and a Send for the
+	// next renewal.
 	list [4]Effect
 }
 

@@ -2,7 +2,7 @@ package protocol
 
 import "strings"
 
-// These are the suffixes of a job's note. Released clients recognize a note by [JobPrefix] and
+// These are the suffixes of a job's note. Older clients recognize a note by [JobPrefix] and
 // display the rest verbatim, so they show both outcomes correctly.
 const (
 	jobEnded  = " has ended"

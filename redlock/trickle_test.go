@@ -6,6 +6,7 @@ import (
 	"net"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/testutil"
@@ -13,6 +14,44 @@ import (
 )
 
 // This file tests connections that deliver only part of a batch's replies, while new connections work.
+
+// lockSetup is a number of masters, and how a process locks on them.
+type lockSetup struct {
+	nodes  int
+	cfg    redlock.Config
+	expiry time.Duration // 0 if leases have none
+}
+
+var lockSetups = map[string]lockSetup{
+	"1 node, Fenced":        {nodes: 1},
+	"5 nodes, Fenced":       {nodes: 5},
+	"1 node, Plain":         {nodes: 1, cfg: redlock.Config{Mode: redlock.Plain}},
+	"1 node, Plain, 1 hour": {nodes: 1, cfg: redlock.Config{Mode: redlock.Plain}, expiry: time.Hour},
+}
+
+// inEachSetup runs test once for each of lockSetups, in fake time.
+func inEachSetup(t *testing.T, test func(*testing.T, lockSetup)) {
+	for name, s := range lockSetups {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { test(t, s) })
+		})
+	}
+}
+
+// withExpiry returns l with the setup's expiry, if it has one.
+func (s lockSetup) withExpiry(l *redlock.Locker) *redlock.Locker {
+	if s.expiry == 0 {
+		return l
+	}
+	return l.WithExpiry(s.expiry)
+}
+
+// watchLeases makes leases depend on their renewals, even if they have a long expiry.
+func watchLeases(leases ...*redlock.Lease) {
+	for _, lease := range leases {
+		lease.Done()
+	}
+}
 
 // throttle delivers size bytes after each gap. If dies is set, only the first piece arrives.
 type throttle struct {
@@ -22,22 +61,23 @@ type throttle struct {
 }
 
 // throttledProcess returns a connected locker, and a function that throttles the replies on its open connections.
-func throttledProcess(t *testing.T, cfg redlock.Config) (*redlock.Locker, func(throttle)) {
+func throttledProcess(t *testing.T, s lockSetup) (*redlock.Locker, func(throttle)) {
 	var current atomic.Pointer[throttle]
-	to, _ := newRemoteSite(t, 1).options(time.Millisecond)
-	dial := to[0].Dialer
-	to[0].Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
-		c, err := dial(ctx, network, addr)
-		if err != nil || current.Load() != nil {
-			return c, err
+	to, _ := newRemoteSite(t, s.nodes).options(time.Millisecond)
+	for _, o := range to {
+		dial := o.Dialer
+		o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			c, err := dial(ctx, network, addr)
+			if err != nil || current.Load() != nil {
+				return c, err
+			}
+			near, far := net.Pipe()
+			go relayThrottled(far, c, &current)
+			return throttledConn{near, c}, nil
 		}
-		near, far := net.Pipe()
-		go relayThrottled(far, c, &current)
-		return throttledConn{near, c}, nil
 	}
 
-	cfg.Logger = silent
-	l := testutil.Locker(t, cfg, to...)
+	l := s.withExpiry(testutil.Locker(t, s.cfg, to...))
 	mustUnlock(t, mustLock(t, l, "connect"))
 	time.Sleep(2 * time.Second)
 	return l, func(limit throttle) { current.Store(&limit) }
@@ -80,10 +120,11 @@ func relayThrottled(client, server net.Conn, current *atomic.Pointer[throttle]) 
 
 // Part of a reply does not postpone a holder's last chance beyond its lease.
 func TestLastChanceAfterAPartialReply(t *testing.T) {
-	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
-		cfg.TTL = time.Second
-		l, slowDown := throttledProcess(t, cfg)
+	inEachSetup(t, func(t *testing.T, s lockSetup) {
+		s.cfg.TTL = time.Second
+		l, slowDown := throttledProcess(t, s)
 		lease := mustLock(t, l, "k")
+		watchLeases(lease)
 
 		slowDown(throttle{size: 1, gap: 200 * time.Millisecond, dies: true})
 		time.Sleep(3 * time.Second)
@@ -93,8 +134,8 @@ func TestLastChanceAfterAPartialReply(t *testing.T) {
 
 // An idle connection is replaced within the timeout, even if it dies in the middle of a reply.
 func TestTryLockAfterAPartialReply(t *testing.T) {
-	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
-		l, slowDown := throttledProcess(t, cfg)
+	inEachSetup(t, func(t *testing.T, s lockSetup) {
+		l, slowDown := throttledProcess(t, s)
 
 		slowDown(throttle{size: 1, dies: true})
 		_, err := l.TryLock(t.Context(), "k")
@@ -104,9 +145,10 @@ func TestTryLockAfterAPartialReply(t *testing.T) {
 
 // Holders leave a connection whose replies arrive too slowly to renew their leases (R9).
 func TestLeasesLeaveASteadyTrickle(t *testing.T) {
-	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
-		l, slowDown := throttledProcess(t, cfg)
+	inEachSetup(t, func(t *testing.T, s lockSetup) {
+		l, slowDown := throttledProcess(t, s)
 		leases := holdEvenly(t, l, 300)
+		watchLeases(leases...)
 
 		slowDown(throttle{size: 32, gap: 200 * time.Millisecond})
 		time.Sleep(15 * time.Second)
@@ -119,10 +161,10 @@ func TestLeasesLeaveASteadyTrickle(t *testing.T) {
 
 // Unlock does not wait behind the renewals on such a connection.
 func TestUnlockLeavesASteadyTrickle(t *testing.T) {
-	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
-		l, slowDown := throttledProcess(t, cfg)
+	inEachSetup(t, func(t *testing.T, s lockSetup) {
+		l, slowDown := throttledProcess(t, s)
 		for i := range 300 {
-			mustLock(t, l, fmt.Sprint("held/", i))
+			watchLeases(mustLock(t, l, fmt.Sprint("held/", i)))
 		}
 		lease := mustLock(t, l, "k")
 
@@ -139,9 +181,9 @@ func TestUnlockLeavesASteadyTrickle(t *testing.T) {
 
 // Lock does not wait forever on a connection that is fast enough for holders, but too slow for new locks.
 func TestLockLeavesASteadyTrickle(t *testing.T) {
-	inFakeTimeAndBothModes(t, "1 node", func(t *testing.T, cfg redlock.Config) {
-		l, slowDown := throttledProcess(t, cfg)
-		holdEvenly(t, l, 300)
+	inEachSetup(t, func(t *testing.T, s lockSetup) {
+		l, slowDown := throttledProcess(t, s)
+		watchLeases(holdEvenly(t, l, 300)...)
 
 		slowDown(throttle{size: 128, gap: 100 * time.Millisecond})
 		time.Sleep(5 * time.Second)

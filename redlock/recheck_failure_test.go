@@ -38,6 +38,18 @@ func denyPublish(c *server.Peer) {
 	c.WriteError("ERR The user executing the script can't publish to the channel")
 }
 
+// onOneAndFiveNodes runs test in fake time on one new node, and then on five. Plain mode has no info script.
+func onOneAndFiveNodes(t *testing.T, name string, test func(*testing.T, distantNodes)) {
+	for count, size := range map[int]string{1: "1 node", 5: "5 nodes"} {
+		t.Run(name+", "+size, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { test(t, startNodes(t, count)) })
+		})
+	}
+}
+
+// bareMajority returns the fewest nodes that can grant a lock.
+func (nodes distantNodes) bareMajority() distantNodes { return nodes[:len(nodes)/2+1] }
+
 // A vote does not count if the info script in its pipeline has returned no info (R6).
 func TestVoteBehindAFailedInfoScript(t *testing.T) {
 	for name, answer := range map[string]func(*server.Peer){
@@ -45,22 +57,21 @@ func TestVoteBehindAFailedInfoScript(t *testing.T) {
 		"busy":      func(c *server.Peer) { c.WriteError("BUSY Redis is busy running a script") },
 		"malformed": func(c *server.Peer) { c.WriteLen(0) },
 	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				nodes := startNodes(t, 1)
-				holder, _ := nodes.process(t, redlock.Config{}, 0)
-				rival, _ := nodes.process(t, redlock.Config{}, tooFarForARecheck)
-				mustUnlock(t, mustLock(t, rival, "connect"))
-				time.Sleep(2 * time.Second)
-				mustLock(t, holder, "k")
+		onOneAndFiveNodes(t, name, func(t *testing.T, nodes distantNodes) {
+			holder, _ := nodes.process(t, redlock.Config{}, 0)
+			rival, _ := nodes.process(t, redlock.Config{}, tooFarForARecheck)
+			mustUnlock(t, mustLock(t, rival, "connect"))
+			time.Sleep(2 * time.Second)
+			mustLock(t, holder, "k")
 
-				failInfoScript(nodes[0], answer)
-				nodes[0].Evict("k")
+			for _, n := range nodes.bareMajority() {
+				failInfoScript(n, answer)
+				n.Evict("k")
+			}
 
-				if _, err := rival.TryLock(t.Context(), "k"); !errors.Is(err, redlock.ErrNoQuorum) {
-					t.Errorf("got %v, want ErrNoQuorum", err)
-				}
-			})
+			if _, err := rival.TryLock(t.Context(), "k"); !errors.Is(err, redlock.ErrNoQuorum) {
+				t.Errorf("got %v, want ErrNoQuorum", err)
+			}
 		})
 	}
 }
@@ -68,17 +79,28 @@ func TestVoteBehindAFailedInfoScript(t *testing.T) {
 // A holder keeps its lease while the script fails, and locking resumes when it works again.
 func TestLeaseSurvivesAFailedInfoScript(t *testing.T) {
 	for _, policy := range []string{"noeviction", "volatile-lru"} { // The second makes votes need confirmation.
-		subtestInFakeTime(t, func(t *testing.T) {
-			nodes := startNodes(t, 1)
-			nodes[0].SetInfo(map[string]string{"maxmemory": "1000000000", "maxmemory_policy": policy})
+		onOneAndFiveNodes(t, policy, func(t *testing.T, nodes distantNodes) {
+			for _, n := range nodes {
+				n.SetInfo(map[string]string{"maxmemory": "1000000000", "maxmemory_policy": policy})
+			}
 			l, _ := nodes.process(t, redlock.Config{}, tooFarForARecheck)
 			lease := mustLock(t, l, "k")
 
-			failInfoScript(nodes[0], denyPublish)
+			for _, n := range nodes.bareMajority() {
+				failInfoScript(n, denyPublish)
+			}
+			time.Sleep(2 * time.Second) // Let the info grow old.
+
+			// After a grant has been taken back, every batch tries to read the info first.
+			if _, err := l.TryLock(t.Context(), "other"); !errors.Is(err, redlock.ErrNoQuorum) {
+				t.Errorf("got %v, want ErrNoQuorum", err)
+			}
 			time.Sleep(time.Minute)
 			mustUnlock(t, lease)
 
-			nodes[0].Server().SetPreHook(nodes[0].Answer)
+			for _, n := range nodes {
+				n.Server().SetPreHook(n.Answer)
+			}
 			_, err := l.TryLock(t.Context(), "k")
 			testutil.Must(t, err)
 		})
@@ -88,33 +110,32 @@ func TestLeaseSurvivesAFailedInfoScript(t *testing.T) {
 // A failing info script does not cost a holder on a slow link its lease (R9).
 func TestSlowLeaseSurvivesAFailedInfoScript(t *testing.T) {
 	for _, trip := range []time.Duration{time.Second, 1600 * time.Millisecond} {
-		t.Run(fmt.Sprint(trip), func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				nodes := startNodes(t, 1)
-				l, links := nodes.process(t, redlock.Config{Logger: silent}, tooFarForARecheck)
-				leases := holdEvenly(t, l, 10)
-				time.Sleep(3 * time.Second)
-				links[0].Slow(trip/2, 0)
-				time.Sleep(20 * time.Second)
-				if countLost(leases) > 0 {
-					t.Fatal("lost before the script failed")
-				}
+		onOneAndFiveNodes(t, fmt.Sprint(trip), func(t *testing.T, nodes distantNodes) {
+			l, links := nodes.process(t, redlock.Config{Logger: silent}, tooFarForARecheck)
+			leases := holdEvenly(t, l, 10)
+			time.Sleep(3 * time.Second)
+			for _, link := range links {
+				link.Slow(trip/2, 0)
+			}
+			time.Sleep(20 * time.Second)
+			if countLost(leases) > 0 {
+				t.Fatal("lost before the script failed")
+			}
 
-				failInfoScript(nodes[0], denyPublish)
-				time.Sleep(30 * time.Second)
-				if lost := countLost(leases); lost > 0 {
-					t.Errorf("%d of 10 leases were lost", lost)
-				}
-			})
+			for _, n := range nodes.bareMajority() {
+				failInfoScript(n, denyPublish)
+			}
+			time.Sleep(30 * time.Second)
+			if lost := countLost(leases); lost > 0 {
+				t.Errorf("%d of 10 leases were lost", lost)
+			}
 		})
 	}
 }
 
 // A grant behind a failed info script does not count, even if a later script is missing (R6).
 func TestVoteBetweenAFailedInfoScriptAndNOSCRIPT(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		nodes := startNodes(t, 1)
-		n := nodes[0]
+	onOneAndFiveNodes(t, "denied", func(t *testing.T, nodes distantNodes) {
 		holder, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second}, 0)
 		rival, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second}, tooFarForARecheck)
 		own := mustLock(t, rival, "own")
@@ -125,19 +146,21 @@ func TestVoteBetweenAFailedInfoScriptAndNOSCRIPT(t *testing.T) {
 
 		info := []string{schema.InfoSource, redis.NewScript(schema.InfoSource).Hash()}
 		missing := redis.NewScript(schema.HeldSource).Hash()
-		var wasMissed atomic.Bool
-		n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
-			switch {
-			case strings.HasPrefix(cmd, "EVAL") && slices.Contains(info, args[0]):
-				denyPublish(c)
-			case cmd == "EVALSHA" && args[0] == missing && !wasMissed.Swap(true):
-				c.WriteError("NOSCRIPT No matching script. Please use EVAL.")
-			default:
-				return n.Answer(c, cmd, args...)
-			}
-			return true
-		})
-		n.Evict("k")
+		for _, n := range nodes.bareMajority() {
+			var wasMissed atomic.Bool
+			n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+				switch {
+				case strings.HasPrefix(cmd, "EVAL") && slices.Contains(info, args[0]):
+					denyPublish(c)
+				case cmd == "EVALSHA" && args[0] == missing && !wasMissed.Swap(true):
+					c.WriteError("NOSCRIPT No matching script. Please use EVAL.")
+				default:
+					return n.Answer(c, cmd, args...)
+				}
+				return true
+			})
+			n.Evict("k")
+		}
 
 		// The renewal and the grant queue behind the release, and so share a batch.
 		go own.Unlock(t.Context())

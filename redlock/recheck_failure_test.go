@@ -63,6 +63,7 @@ func TestVoteBehindAFailedInfoScript(t *testing.T) {
 			mustUnlock(t, mustLock(t, rival, "connect"))
 			time.Sleep(2 * time.Second)
 			mustLock(t, holder, "k")
+			synctest.Wait() // Lock returns after a majority, and a later grant would undo the eviction.
 
 			for _, n := range nodes.bareMajority() {
 				failInfoScript(n, answer)
@@ -91,7 +92,6 @@ func TestLeaseSurvivesAFailedInfoScript(t *testing.T) {
 			}
 			time.Sleep(2 * time.Second) // Let the info grow old.
 
-			// After a grant has been taken back, every batch tries to read the info first.
 			if _, err := l.TryLock(t.Context(), "other"); !errors.Is(err, redlock.ErrNoQuorum) {
 				t.Errorf("got %v, want ErrNoQuorum", err)
 			}
@@ -143,22 +143,10 @@ func TestVoteBetweenAFailedInfoScriptAndNOSCRIPT(t *testing.T) {
 		testutil.Must(t, kept.Extend(t.Context())) // From now on, renewals use EVALSHA.
 		time.Sleep(1200 * time.Millisecond)
 		first := mustLock(t, holder, "k")
+		synctest.Wait()
 
-		info := []string{schema.InfoSource, redis.NewScript(schema.InfoSource).Hash()}
-		missing := redis.NewScript(schema.HeldSource).Hash()
 		for _, n := range nodes.bareMajority() {
-			var wasMissed atomic.Bool
-			n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
-				switch {
-				case strings.HasPrefix(cmd, "EVAL") && slices.Contains(info, args[0]):
-					denyPublish(c)
-				case cmd == "EVALSHA" && args[0] == missing && !wasMissed.Swap(true):
-					c.WriteError("NOSCRIPT No matching script. Please use EVAL.")
-				default:
-					return n.Answer(c, cmd, args...)
-				}
-				return true
-			})
+			failInfoScriptAndMissRenewal(n)
 			n.Evict("k")
 		}
 
@@ -169,5 +157,87 @@ func TestVoteBetweenAFailedInfoScriptAndNOSCRIPT(t *testing.T) {
 		if _, err := rival.TryLock(t.Context(), "k"); err == nil && first.Err() == nil {
 			t.Error("the key has two holders")
 		}
+	})
+}
+
+// NOSCRIPT may mean that the server has restarted behind a proxy. If the check that follows fails, later
+// grants cannot rely on the old info, however recent it is (R6).
+func TestVoteAfterNOSCRIPTAndAFailedInfoScript(t *testing.T) {
+	onOneAndFiveNodes(t, "denied", func(t *testing.T, nodes distantNodes) {
+		holder, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second}, 0)
+		rival, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second}, tooFarForARecheck)
+		kept := mustLock(t, rival, "kept")
+		mustLock(t, holder, "k")
+		time.Sleep(1200 * time.Millisecond)
+		testutil.Must(t, kept.Extend(t.Context())) // This refreshes the info.
+		synctest.Wait()
+
+		for _, n := range nodes.bareMajority() {
+			failInfoScriptAndMissRenewal(n)
+			n.Evict("k")
+		}
+		testutil.Must(t, kept.Extend(t.Context()))
+
+		if _, err := rival.TryLock(t.Context(), "k"); !errors.Is(err, redlock.ErrNoQuorum) {
+			t.Errorf("got %v, want ErrNoQuorum", err)
+		}
+	})
+}
+
+// failInfoScriptAndMissRenewal denies the info script, and answers the next renewal with NOSCRIPT.
+func failInfoScriptAndMissRenewal(n *memory.Node) {
+	info := []string{schema.InfoSource, redis.NewScript(schema.InfoSource).Hash()}
+	missing := redis.NewScript(schema.HeldSource).Hash()
+	var wasMissed atomic.Bool
+
+	n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+		switch {
+		case strings.HasPrefix(cmd, "EVAL") && slices.Contains(info, args[0]):
+			denyPublish(c)
+		case cmd == "EVALSHA" && args[0] == missing && !wasMissed.Swap(true):
+			c.WriteError("NOSCRIPT No matching script. Please use EVAL.")
+		default:
+			return n.Answer(c, cmd, args...)
+		}
+		return true
+	})
+}
+
+// A grant that has failed with the script does not add a round trip to every later renewal (R9).
+func TestSlowLeaseSurvivesAGrantBehindAFailedInfoScript(t *testing.T) {
+	onOneAndFiveNodes(t, "denied", func(t *testing.T, nodes distantNodes) {
+		l, links := nodes.process(t, redlock.Config{}, tooFarForARecheck)
+		leases := holdEvenly(t, l, 10)
+		for _, n := range nodes {
+			failInfoScript(n, denyPublish)
+		}
+		time.Sleep(2 * time.Second) // Let the info grow old.
+		_, _ = l.TryLock(t.Context(), "other")
+
+		for _, link := range links {
+			link.Slow(800*time.Millisecond, 0)
+		}
+		time.Sleep(time.Minute)
+		if lost := countLost(leases); lost > 0 {
+			t.Errorf("%d of 10 leases were lost", lost)
+		}
+	})
+}
+
+// A holder can reconnect while the info script fails.
+func TestLeaseSurvivesAReconnectWithAFailedInfoScript(t *testing.T) {
+	onOneAndFiveNodes(t, "denied", func(t *testing.T, nodes distantNodes) {
+		l, links := nodes.process(t, redlock.Config{}, tooFarForARecheck)
+		lease := mustLock(t, l, "k")
+		for _, n := range nodes.bareMajority() {
+			failInfoScript(n, denyPublish)
+		}
+		time.Sleep(5 * time.Second)
+
+		for _, link := range links {
+			link.Reset()
+		}
+		time.Sleep(30 * time.Second)
+		testutil.Must(t, lease.Err())
 	})
 }

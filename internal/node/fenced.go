@@ -198,11 +198,9 @@ func (t *transport) sendInvocations(invocations []invocation) tryResult {
 
 	checks, err := t.execute(invocations, login, confirms)
 	try := t.readInvocations(invocations, err, t.early.result.lacksScript)
+	t.handleFailedInfo(invocations)
 
-	// The votes are provisional. Each check takes them back if the node may have changed (R6, R12).
-	if !t.verifyInfoArrived(invocations, &try) {
-		takeBackVotes(invocations)
-	}
+	// The votes are provisional. Either check takes them back if the node may have changed (R6, R12).
 	if confirms && !t.confirm(checks.confirmation, &try) {
 		takeBackVotes(invocations)
 	}
@@ -212,26 +210,31 @@ func (t *transport) sendInvocations(invocations []invocation) tryResult {
 	return try
 }
 
-// verifyInfoArrived returns false if a grant or repair has followed an info script that returned no info,
-// for example because the user has lost a permission. It then records in try that the requests must be
-// resent. Other requests do without the info, as in [transport.admit].
-func (t *transport) verifyInfoArrived(invocations []invocation, try *tryResult) bool {
-	hasAsked := slices.ContainsFunc(invocations, func(inv invocation) bool { return inv.script == &infoScript })
+// handleFailedInfo does nothing unless the pipeline's info script has returned no info, for example because
+// the user has lost a permission. The grants and repairs behind it then fail, because the node may have lost
+// data (R6). Other requests do without the info, as in [transport.admit].
+func (t *transport) handleFailedInfo(invocations []invocation) {
+	at := slices.IndexFunc(invocations, func(inv invocation) bool { return inv.script == &infoScript })
 	hasInfo := t.reader.at == t.sentAt // receiveInfo stamps the info with the time of its pipeline.
-	if !hasAsked || hasInfo || !slices.ContainsFunc(invocations, mayCreateKeys) {
-		return true
+	if at < 0 || hasInfo {
+		return
+	}
+	t.node.infoAsked.Store(true) // The check is still due.
+
+	result, err := invocations[at].cmd.Result()
+	why := nodeerr.Unexpected(result)
+	if err != nil {
+		why = nodeerr.Explain(err, t.cfg.Timeout)
 	}
 
-	// Try again, and read the info first. After NOSCRIPT, the pipeline is simply repeated.
-	if try.outage == nil && !try.lacksScript {
-		t.reader.stale = true
-		try.again = true
+	for _, inv := range invocations {
+		for _, p := range inv.requests {
+			takesKey := p.Op.Grants() || isRepair(p)
+			if takesKey && p.reply.Vote == protocol.Granted {
+				p.fail(why)
+			}
+		}
 	}
-	return false
-}
-
-func mayCreateKeys(inv invocation) bool {
-	return slices.ContainsFunc(inv.requests, func(p *pending) bool { return p.Op.Grants() || isRepair(p) })
 }
 
 // voteChecks are the commands at the end of a pipeline that show whether its votes count.

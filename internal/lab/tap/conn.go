@@ -2,6 +2,7 @@ package tap
 
 import (
 	"bufio"
+	"bytes"
 	"errors"
 	"io"
 	"net"
@@ -335,14 +336,19 @@ func (c *conn) deliver(e exchange, reply value, replies *decoder, out *bufio.Wri
 		c.resp3.Store(false)
 	}
 
-	if !e.hidden && e.stale == nil {
-		_, _ = out.Write(replies.raw.Bytes())
-	}
+	// Record a request before its client gets the reply. Otherwise the client could renew or release a key
+	// that the ledger does not know yet.
+	encoded := replies.raw.Bytes()
 	if e.request != nil {
+		encoded = bytes.Clone(encoded) // Reading the probes overwrites it.
 		err = c.readProbes(e, reply, replies, out)
 	}
-	if e.stale != nil { // last, so that holds are recorded in the order in which they were granted
+
+	switch {
+	case e.stale != nil:
 		_, _ = out.Write(appendValue(out.AvailableBuffer(), edited(e.stale, reply)))
+	case !e.hidden:
+		_, _ = out.Write(encoded)
 	}
 	return err
 }
@@ -362,13 +368,11 @@ func (c *conn) readProbes(e exchange, reply value, replies *decoder, out *bufio.
 		}
 	}
 
-	// Deliver the reply first, so that a hold never begins before its client can know about it.
-	err := out.Flush()
 	refused := e.request.setNX && reply.text != "OK" && reply.text != "1"
 	if !reply.isError() && !refused {
 		c.tap.record(c.node, e.request, e.request.states(results))
 	}
-	return err
+	return nil
 }
 
 // flushingReader flushes a writer before each read, which may block. Pipelined commands thus stay

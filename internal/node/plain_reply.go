@@ -179,8 +179,9 @@ func (t *transport) readRefusal(c *plainCommands) *nodeerr.Error {
 	return nil
 }
 
-// askAgain queues a grant again instead of reporting its refusal, because the key is free or about to
-// be. The copy does not defer to other processes, and delivers the only reply that the Sink receives.
+// askAgain queues a grant again instead of reporting its refusal, because the key seems to be free, or
+// is about to be. The copy does not defer to other processes, and delivers the only reply that the Sink
+// receives.
 func (t *transport) askAgain(c *plainCommands) {
 	if !c.delivered { // Otherwise the caller has been told of a timeout, and no longer wants the key.
 		again := *c.Request

@@ -24,7 +24,7 @@ import (
 //
 // In [Fenced] mode, a crash, an outage or [Locker.Close] frees the key within the TTL, so the work must
 // use [Lease.Context]. In [Plain] mode, the key stays locked until the expiry, as with redsync, unless
-// [Lease.Unlock] is called before Close.
+// [Lease.Unlock] is called before Close. After a crash, it can stay locked for up to one TTL longer.
 //
 // A Plain lock whose expiry exceeds the TTL takes two round trips. Unless [Lease.Context] or
 // [Lease.Done] is called, as it is by [Locker.Do], its lease survives an outage and may be left to expire.

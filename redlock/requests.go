@@ -96,6 +96,8 @@ func (a *attempt) writeBackRequest(now clock.Instant, e *protocol.Effect) *node.
 func (a *attempt) renewalRequest(now clock.Instant, e *protocol.Effect) *node.Request {
 	r := a.owner.Extend(a.renewalTTL(now))
 	r.SetReserve(a.machine.Reserve())
+
+	// A Plain renewal normally never shortens its key, but it must once ExtendFor has moved the expiry earlier.
 	if a.machine.Shortens(e.Round) {
 		r.AllowShortening()
 	}

@@ -48,6 +48,7 @@ func (g *Group) warnOfOwnSettingsLocked(m *Members) {
 		g.warnOnceLocked(MissingReplicas, "own", own, "nodes", listed)
 	}
 
+	// An unfinished change may already have lowered Replicas on some nodes; see [Members.LowerReplicas].
 	least := listed
 	for _, n := range m.Voters {
 		if info := g.observed[n.Index].info; m.isLowered(n.Index, info) {

@@ -87,7 +87,8 @@ func (a *Attempt) LongestKeyTTL(now clock.Instant) time.Duration {
 	return max(a.TTL, a.kept.longest.Left(now))
 }
 
-// Shortens reports whether the renewal in the given round may make the key expire sooner.
+// Shortens reports whether the renewal in the given round may make the key expire sooner, because
+// SetExpiry has moved the expiry earlier and no majority has answered since.
 func (a *Attempt) Shortens(round uint32) bool {
 	return a.kept != nil && a.kept.shortens && round >= a.kept.firstRound
 }

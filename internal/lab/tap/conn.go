@@ -3,6 +3,7 @@ package tap
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"errors"
 	"io"
 	"net"
@@ -339,30 +340,38 @@ func (c *conn) deliver(e exchange, reply value, replies *decoder, out *bufio.Wri
 	// Record a request before its client gets the reply. Otherwise the client could renew or release a key
 	// that the ledger does not know yet.
 	encoded := replies.raw.Bytes()
+	var pushes []byte
 	if e.request != nil {
 		encoded = bytes.Clone(encoded) // Reading the probes overwrites it.
-		err = c.readProbes(e, reply, replies, out)
+		pushes, err = c.readProbes(e, reply, replies)
+	}
+	if e.stale != nil { // last, so that holds are recorded in the order in which they were granted
+		encoded = appendValue(nil, edited(e.stale, reply))
 	}
 
-	switch {
-	case e.stale != nil:
-		_, _ = out.Write(appendValue(out.AvailableBuffer(), edited(e.stale, reply)))
-	case !e.hidden:
-		_, _ = out.Write(encoded)
+	if !e.hidden {
+		_, _ = out.Write(encoded) // an error is sticky, and fails the next flush
 	}
-	return err
+	if e.request == nil {
+		return nil
+	}
+
+	// A hold may have begun, and its client should learn of that before a fault hits it.
+	_, _ = out.Write(pushes)
+	return cmp.Or(err, out.Flush())
 }
 
-// readProbes reads the replies to a request's probes, and records what the request did.
-func (c *conn) readProbes(e exchange, reply value, replies *decoder, out *bufio.Writer) error {
+// readProbes reads the replies to a request's probes, and records what the request did. It returns any RESP3
+// pushes that have arrived in between.
+func (c *conn) readProbes(e exchange, reply value, replies *decoder) (pushes []byte, _ error) {
 	var results []value
 	for len(results) < e.probes {
 		result, err := replies.next()
 		if err != nil {
-			return err
+			return pushes, err
 		}
 		if result.kind == '>' {
-			_, _ = out.Write(replies.raw.Bytes())
+			pushes = append(pushes, replies.raw.Bytes()...)
 		} else {
 			results = append(results, result)
 		}
@@ -372,7 +381,7 @@ func (c *conn) readProbes(e exchange, reply value, replies *decoder, out *bufio.
 	if !reply.isError() && !refused {
 		c.tap.record(c.node, e.request, e.request.states(results))
 	}
-	return nil
+	return pushes, nil
 }
 
 // flushingReader flushes a writer before each read, which may block. Pipelined commands thus stay

@@ -115,3 +115,23 @@ func TestRequestRightAfterItsGrant(t *testing.T) {
 		})
 	}
 }
+
+// A push that follows a reply stays behind it. A client-side cache would otherwise store a value after its
+// invalidation.
+func TestPushBetweenAReplyAndItsProbes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tp := New(Config{MaxTTL: time.Second, ProcessOf: func(Connection) int { return 1 }})
+		client, socket := net.Pipe()
+		server, _ := tp.Listen(oneConn{conn: socket}, 0).Accept()
+		defer server.Close()
+		encode := strings.NewReplacer(" ", "\r\n").Replace
+
+		const owner = "the-owner-of-another-library"
+		pass(client, server, string(appendCommand(nil, "SET", "k", owner, "NX", "PX", "1000")))
+
+		want := encode("+OK >2 +invalidate *1 +k ")
+		if got := pass(server, client, want+encode("*1 +"+owner+" :1000 ")); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	})
+}

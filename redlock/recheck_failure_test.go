@@ -184,6 +184,61 @@ func TestVoteAfterNOSCRIPTAndAFailedInfoScript(t *testing.T) {
 	})
 }
 
+// A grant that is sent early does not count if the info script ahead of it fails (R6).
+func TestEarlyVoteAfterNOSCRIPTAndAFailedInfoScript(t *testing.T) {
+	onOneAndFiveNodes(t, "denied", func(t *testing.T, nodes distantNodes) {
+		holder, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second}, 0)
+		rival, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second}, 20*time.Millisecond)
+		kept := mustLock(t, rival, "kept")
+		first := mustLock(t, holder, "k")
+		time.Sleep(1200 * time.Millisecond)
+		testutil.Must(t, kept.Extend(t.Context())) // This refreshes the info.
+		synctest.Wait()
+
+		for _, n := range nodes.bareMajority() {
+			failInfoScriptAndMissRenewal(n)
+			n.Evict("k")
+		}
+		testutil.Must(t, kept.Extend(t.Context()))
+		_, _ = rival.TryLock(t.Context(), "other") // Only a script that is loaded goes early.
+		time.Sleep(150 * time.Millisecond)
+
+		// The grant leaves while the renewal and its info script are in flight.
+		go kept.Extend(t.Context())
+		time.Sleep(5 * time.Millisecond)
+		if _, err := rival.TryLock(t.Context(), "k"); err == nil && first.Err() == nil {
+			t.Error("the key has two holders")
+		}
+	})
+}
+
+// The check also stays due on a node whose info is read in a separate round trip (R6).
+func TestVoteAfterNOSCRIPTAndAFailedSeparateRead(t *testing.T) {
+	onOneAndFiveNodes(t, "denied", func(t *testing.T, nodes distantNodes) {
+		for _, n := range nodes {
+			n.AllowInfo(memory.NotScripts)
+		}
+		holder, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second}, 0)
+		rival, _ := nodes.process(t, redlock.Config{TTL: 30 * time.Second}, 5*time.Millisecond)
+		kept := mustLock(t, rival, "kept")
+		first := mustLock(t, holder, "k")
+		time.Sleep(1200 * time.Millisecond)
+		testutil.Must(t, kept.Extend(t.Context())) // This refreshes the info.
+		time.Sleep(50 * time.Millisecond)
+
+		for _, n := range nodes.bareMajority() {
+			failInfoScriptAndMissRenewal(n)
+			n.Evict("k")
+		}
+		testutil.Must(t, kept.Extend(t.Context()))
+		time.Sleep(50 * time.Millisecond)
+
+		if _, err := rival.TryLock(t.Context(), "k"); err == nil && first.Err() == nil {
+			t.Error("the key has two holders")
+		}
+	})
+}
+
 // failInfoScriptAndMissRenewal denies the info script, and answers the next renewal with NOSCRIPT.
 func failInfoScriptAndMissRenewal(n *memory.Node) {
 	info := []string{schema.InfoSource, redis.NewScript(schema.InfoSource).Hash()}
@@ -224,7 +279,7 @@ func TestSlowLeaseSurvivesAGrantBehindAFailedInfoScript(t *testing.T) {
 	})
 }
 
-// A holder can reconnect while the info script fails.
+// A renewal can reconnect while the info script fails.
 func TestLeaseSurvivesAReconnectWithAFailedInfoScript(t *testing.T) {
 	onOneAndFiveNodes(t, "denied", func(t *testing.T, nodes distantNodes) {
 		l, links := nodes.process(t, redlock.Config{}, tooFarForARecheck)

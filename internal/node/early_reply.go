@@ -66,7 +66,7 @@ func (t *transport) readPart(p *part, isAwaited bool) tryResult {
 // since the part was sent, or failed to check it (R6, R12).
 func (t *transport) confirmPart(p *part) bool {
 	sent, latest := p.status, t.node.VotingStatus()
-	isChecked := !t.reader.stale && p.sentAt.Sub(t.reader.at) < InfoInterval
+	isChecked := !t.reader.stale && !t.reader.hasFailed && p.sentAt.Sub(t.reader.at) < InfoInterval
 	isUnchanged := latest.Meta == sent.Meta && latest.Events == sent.Events
 	if !isChecked || !isUnchanged || latest.Replicas > 0 || latest.Suspect {
 		return false

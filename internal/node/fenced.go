@@ -139,7 +139,7 @@ func (t *transport) planInfoCheck(hasRepair bool) (due infoCheck, failed *nodeer
 		due, failed = t.checkInfo()
 	}
 
-	// Nothing undoes a repair, so it must not write before the result of the check is known.
+	// Nothing undoes a repair, so the check must run ahead of it, whereas a recheck follows the requests.
 	if due == byRecheck && hasRepair {
 		due = byScript
 	}
@@ -219,7 +219,7 @@ func (t *transport) handleFailedInfo(invocations []invocation) {
 	if at < 0 || hasInfo {
 		return
 	}
-	t.node.infoAsked.Store(true) // The check is still due.
+	t.reader.hasFailed = true
 
 	result, err := invocations[at].cmd.Result()
 	why := nodeerr.Unexpected(result)

@@ -75,7 +75,7 @@ func (a *attempt) unlockedFor(now clock.Instant, sinceExpiry time.Duration) time
 		sinceExpiry = max(sinceExpiry, now.Sub(renewed)-a.members.RestartWait())
 	}
 
-	// Revoking a lease normally releases its key. An outage that was detected by a few timeouts later has
+	// Revoking a lease normally releases its key. An outage that was detected within a few timeouts has
 	// probably kept that release from arriving.
 	detectedBy := a.extends.revokedAt.Mono() + 4*a.locker.cfg.NodeTimeout
 	switch {

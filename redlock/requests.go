@@ -97,7 +97,7 @@ func (a *attempt) renewalRequest(now clock.Instant, e *protocol.Effect) *node.Re
 	r := a.owner.Extend(a.renewalTTL(now))
 	r.SetReserve(a.machine.Reserve())
 
-	// A Plain renewal normally never shortens its key, but it must once ExtendFor has moved the expiry earlier.
+	// A Plain renewal does not normally shorten its key, but it must once ExtendFor has moved the expiry earlier.
 	if a.machine.Shortens(e.Round) {
 		r.AllowShortening()
 	}

@@ -44,7 +44,7 @@ func (c *call) needsHolder(now clock.Instant) bool {
 
 // withHolderOf returns a copy of f in which each refusal of a bare SET names the holder that an earlier
 // round has read, unless that holder's key may have expired since. The holder may have unlocked since, but
-// it is used only in messages and to time the next poll. earlier may be nil.
+// the result only affects the call's error and the time of the next poll. earlier may be nil.
 func (f *failure) withHolderOf(earlier *failure) *failure {
 	if earlier == nil || earlier.members == nil { // No round has read the holder yet.
 		return f

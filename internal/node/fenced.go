@@ -140,6 +140,7 @@ func (t *transport) planInfoCheck(hasRepair bool) (due infoCheck, failed *nodeer
 	}
 
 	// Nothing undoes a repair, so the check must run ahead of it, whereas a recheck follows the requests.
+	// If the script itself fails, the repair is reported as failed, but may have written.
 	if due == byRecheck && hasRepair {
 		due = byScript
 	}

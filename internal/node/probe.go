@@ -45,6 +45,9 @@ func (s *sender) scheduleProbe(state queueState) {
 
 	jittered := s.probeBackoff*4/5 + rand.N(s.probeBackoff*2/5) // ±20%
 	pause := max(jittered, s.restartWaitPause(state))
+
+	// A probe is also what reconnects. It must not come after a waiting holder's last chance to do that
+	// and still keep its lease.
 	s.probeAt = time.Now().Add(min(pause, s.node.connector.UntilLastChance()))
 }
 

@@ -155,7 +155,7 @@ func (seen heapWalk) belowFields(v reflect.Value) (bytes uintptr) {
 	case strings.HasSuffix(path, "/sim"), strings.HasSuffix(path, "/memory"): // Stop at the process's sockets.
 		return 0
 	case strings.HasSuffix(path, "/v9/push"), t.Name() == "givenClient":
-		// Both lead to the caller's own clients, which open a connection whenever their keys are first checked.
+		// Both lead to the caller's own clients, which open a connection when their keys are first checked.
 		return 0
 	case path == "sync/atomic" && strings.HasPrefix(t.Name(), "Pointer["): // Its first field is a [0]*T.
 		return seen.below(reflect.NewAt(t.Field(0).Type.Elem().Elem(), v.FieldByName("v").UnsafePointer()))

@@ -356,9 +356,8 @@ func (c *conn) deliver(e exchange, reply value, replies *decoder, out *bufio.Wri
 		return nil
 	}
 
-	// A hold may have begun, and its client should learn of that before a fault hits it.
 	_, _ = out.Write(pushes)
-	return cmp.Or(err, out.Flush())
+	return cmp.Or(err, out.Flush()) // A hold may have begun, and its client should know before a fault hits it.
 }
 
 // readProbes reads the replies to a request's probes, and records what the request did. It returns any RESP3

@@ -246,6 +246,9 @@ func TestDuplexMatchesRepliesAtEveryByte(t *testing.T) {
 						if err == nil && (len(e.pipelines) > 0 || e.received == 0) {
 							t.Fatalf("at byte %d: the guest has received %d pipelines, and lacks %d", at, e.received, len(e.pipelines))
 						}
+						if err != nil && server.position < at {
+							t.Fatalf("got %v after byte %d, before the fault at byte %d", err, server.position, at)
+						}
 						if err == nil && server.position <= at { // The stream has ended before the fault.
 							return
 						}

@@ -1,6 +1,7 @@
 package history
 
 import (
+	"cmp"
 	"testing"
 	"time"
 )
@@ -66,6 +67,8 @@ func TestLostLeaseNeedsACause(t *testing.T) {
 func TestFailedReleaseNeedsACause(t *testing.T) {
 	outage := func(until time.Duration) []Obstacle { return []Obstacle{during(Silent, 0, 99*second, until)} }
 	down := func(until time.Duration) []Obstacle { return []Obstacle{during(Down, 0, 99*second, until)} }
+	outageOfOne := during(Silent, 2, 99900*ms, 102*second)
+	hungBesideIt := []Obstacle{during(Silent, 1, 50*second, 200*second), outageOfOne}
 	for _, c := range []struct {
 		name      string
 		obstacles []Obstacle
@@ -95,13 +98,24 @@ func TestFailedReleaseNeedsACause(t *testing.T) {
 		{name: "Detach gives up on nodes that are down", obstacles: down(104 * second), call: Release{Op: "Detach", Error: "no quorum"}, took: 2 * second},
 		{name: "Detach gives up when its ticket expires", obstacles: down(104 * second),
 			call: Release{Op: "Detach", Error: "no quorum", Expires: 102 * second}, took: 2 * second, hasCause: true},
+		{name: "Detach waits for a hung node, because the key has expired on another", obstacles: hungBesideIt,
+			call: Release{Op: "Detach", Own: true, Trusted: 102 * second, Error: "no quorum"}, took: 7 * second, hasCause: true},
+		{name: "Return waits for a hung node, because the key has expired on another", obstacles: hungBesideIt,
+			call: Release{Op: "Return", Own: true, Trusted: 102 * second, Error: "no quorum"}, took: 7 * second, hasCause: true},
+		{name: "Unlock waits for a hung node, although any reply counts", obstacles: hungBesideIt,
+			call: Release{Op: "Unlock", Own: true, Trusted: 102 * second}, took: 7 * second},
+		{name: "Detach waits for a hung node, although the others store the key", obstacles: hungBesideIt,
+			call: Release{Op: "Detach", Own: true}, took: 7 * second},
+		{name: "Detach keeps waiting after its key has expired and all nodes have replied", obstacles: []Obstacle{outageOfOne},
+			call: Release{Op: "Detach", Trusted: 102 * second, Error: "lost"}, took: 7 * second},
 		{name: "Unlock takes an expired key for a loss", obstacles: outage(200 * second), call: Release{Op: "Unlock", Error: "lost", Lost: true}, took: 7 * second},
 		{name: "Unlock finds the key forgotten", obstacles: []Obstacle{during(Forgetful, 0, 99*second, 99*second)},
 			call: Release{Op: "Unlock", Error: "lost", Lost: true}, hasCause: true},
 		{name: "Elect leads again after resigning", obstacles: outage(200 * second), call: Release{Op: "Elect", Error: "lost", Lost: true}, took: 20 * second},
 	} {
 		call := c.call
-		call.Process, call.Keys, call.TTL, call.Trusted = 1, []string{"k"}, 10*second, 107*second
+		call.Process, call.Keys, call.TTL = 1, []string{"k"}, 10*second
+		call.Trusted = cmp.Or(call.Trusted, 107*second)
 		call.Called, call.Returned = 100*second, 100*second+c.took
 		if r := judgeHolders(&History{Releases: []Release{call}, Obstacles: c.obstacles}); (r.Broken == 0) != c.hasCause {
 			t.Errorf("%s: want a cause: %v; got %+v", c.name, c.hasCause, r)

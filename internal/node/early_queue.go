@@ -11,6 +11,7 @@ import (
 // mayGoEarly reports whether r is the first try of an ordinary grant or release, or of the write-back of
 // a long expiry.
 func (r *Request) mayGoEarly() bool {
+	// Grants and write-backs have a script only in Fenced mode.
 	acquiresPlainLock := r.script == nil && (r.Op == protocol.Grant || r.Op == protocol.WriteBack)
 	isOrdinary := r.fastPath || acquiresPlainLock
 	return isOrdinary && !r.sentBefore && !r.AfterGrants && len(r.owner.keys) == 1 && r.owner.plain().claim == nil

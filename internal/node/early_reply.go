@@ -68,6 +68,8 @@ func (t *transport) confirmPart(p *part) bool {
 	sent, latest := p.status, t.node.VotingStatus()
 	isChecked := !t.reader.stale && !t.reader.hasFailed && p.sentAt.Sub(t.reader.at) < InfoInterval
 	isUnchanged := latest.Meta == sent.Meta && latest.Events == sent.Events
+
+	// Only a batch's own pipeline waits for replicas, or replaces an old connection to a suspect master.
 	if !isChecked || !isUnchanged || latest.Replicas > 0 || latest.Suspect {
 		return false
 	}
@@ -130,8 +132,8 @@ func (e *earlySender) forget(r *Request) (p *pending, wasAwaited bool) {
 	return p, wasAwaited
 }
 
-// finish ends a try of the batch, whose own pipeline had the given result. It returns the result for the
-// whole batch, including the requests that were sent early.
+// finish is called after every try of the batch, with the result of the batch's own pipeline. It returns the
+// result for the whole batch, including the requests that were sent early.
 func (e *earlySender) finish(try tryResult) tryResult {
 	// If the batch had no pipeline of its own, nothing has read the early replies yet.
 	if len(e.parts) > 0 && e.trips == 0 && !e.conn.IsClosed() {

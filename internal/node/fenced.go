@@ -21,16 +21,17 @@ const mostTries = 10
 // after NOSCRIPT.
 func (t *transport) sendFenced(batch []pending) (outage *nodeerr.Error) {
 	for tries := 1; ; tries++ {
-		invocations, noInfo := t.preparePipeline(batch)
-		try := t.early.finish(t.sendInvocations(invocations))
+		invocations, infoOutage := t.preparePipeline(batch)
+		try := t.early.finish(t.sendInvocations(invocations)) // finish adds the results of requests sent early.
 
 		outage = t.outageOf(try, tries)
 		if outage != nil { // The grants may still be on their way.
 			t.grantsUntil = t.lastDeadline
 		}
-		if outage != nil || noInfo != nil {
+		if outage != nil || infoOutage != nil {
+			// The Redis user may have lost a permission, so the next read of the info must check permissions.
 			t.reader.Doubt()
-			return cmp.Or(outage, noInfo)
+			return cmp.Or(outage, infoOutage)
 		}
 		if !try.again {
 			return nil
@@ -38,7 +39,7 @@ func (t *transport) sendFenced(batch []pending) (outage *nodeerr.Error) {
 
 		t.sentAt = clock.Now()
 		if t.wait.late && !t.dropTimedOut(batch) {
-			return nil
+			return nil // sendBatch reports the late reply as an outage.
 		}
 		t.keepBehindGrants(batch)
 	}
@@ -150,18 +151,18 @@ func (t *transport) planInfoCheck(hasRepair bool) (due infoCheck, failed *nodeer
 	return due, failed
 }
 
-// admit returns the requests that may be sent, and fails the others. noInfo is the reason why the node's
+// admit returns the requests that may be sent, and fails the others. infoErr is the reason why the node's
 // info could not be read, or nil.
-func (t *transport) admit(requests []*pending, noInfo *nodeerr.Error) []*pending {
+func (t *transport) admit(requests []*pending, infoErr *nodeerr.Error) []*pending {
 	for _, p := range requests {
 		var why *nodeerr.Error
 		switch {
 		case p.Op.Grants():
-			why = cmp.Or(noInfo, t.whyHeldBack(p.Request))
+			why = cmp.Or(infoErr, t.whyHeldBack(p.Request))
 		case p.Op == repair: // It may have been planned for another configuration.
-			why = cmp.Or(noInfo, t.status.whyUncounted(p.Request))
-		case noInfo != nil && noInfo.Unavailable: // A node that is merely not granting locks still serves holders.
-			why = noInfo
+			why = cmp.Or(infoErr, t.status.whyUncounted(p.Request))
+		case infoErr != nil && infoErr.Unavailable: // A node that merely grants no locks still serves holders.
+			why = infoErr
 		}
 		if why != nil {
 			p.fail(why)
@@ -323,7 +324,7 @@ func (t *transport) readInvocations(invocations []invocation, sendErr error, lac
 
 		default:
 			why := nodeerr.Explain(err, t.cfg.Timeout)
-			t.reader.Doubt()
+			t.reader.Doubt() // The cause may be a lost permission, which a routine read of the info would miss.
 			if why.Unavailable {
 				try.outage = why
 			} else if len(inv.requests) == 1 {

@@ -14,5 +14,7 @@ func NameOf(program string) string {
 	if err != nil {
 		host = "unknown"
 	}
+
+	// Both parts are truncated here, so that ShownName's length limit cannot cut off the pid.
 	return protocol.ShownName(fmt.Sprintf("%.40s@%.40s (pid %d)", filepath.Base(program), host, os.Getpid()))
 }

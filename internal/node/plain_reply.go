@@ -91,7 +91,8 @@ func (t *transport) resultOf(c *plainCommands, sendErr error) (any, *nodeerr.Err
 		// Other data has replaced the owner, which is the same as a missing key.
 		return "", nil
 	case (c.ignoresResult() || c.defers) && refusesRequest(err):
-		// Even a probe that is forbidden shows that the server is working. A deferring grant needs no read.
+		// Even a refused probe shows that the server is working. If a withdrawal is refused, the claim lapses
+		// on its own. A deferring grant can do without knowing the holder; see readRefusal.
 		return result, nil
 	}
 	return nil, aboutPlainKey(nodeerr.Explain(err, t.cfg.Timeout), c.owner.keys[0])

@@ -32,7 +32,7 @@ func (s *sender) scheduleProbe(state queueState) {
 	}
 
 	// During a restart wait, the next probe can be seconds away. That is too late if the node has since
-	// gone down or missed a release.
+	// gone down or missed a release. An ordinary backoff stays below the threshold, even with jitter.
 	isTooFarOff := state.needsProbe && time.Until(s.probeAt) > 2*maxBackoff
 	if !s.probeAt.IsZero() && !isTooFarOff {
 		return
@@ -65,14 +65,15 @@ func (s *sender) restartWaitPause(state queueState) time.Duration {
 
 	pause := min(time.Since(s.refusingSince)/2, maxRestartWaitPause)
 	untilReady := s.notGranting.RetryAfter + rand.N(maxBackoff/2) // Jitter staggers the clients.
-	return min(pause-rand.N(pause/4+1), untilReady)
+	return min(pause-rand.N(pause/4+1), untilReady)               // Without the +1, rand.N could get 0 and panic.
 }
 
-// probe resends the unacknowledged releases, or a [Ping] if there are none. If the node turns out to be
-// working, probe marks it as up once all releases are sent or one has failed.
+// probe tests the node, and resends its unacknowledged releases in as many batches as they need. If the
+// node turns out to be working, probe marks it as up once all releases are sent or one has failed.
 func (s *sender) probe() {
 	if s.transport.wait.late {
 		// On a slow node a probe would cost waiting holders a round trip. Their batch serves as the probe.
+		// The requeued releases count as waiting too, so the probe continues only if there is no batch to send.
 		s.queue.requeueRetries(clock.Now())
 		if s.queue.state().waiting > 0 {
 			return
@@ -87,6 +88,8 @@ func (s *sender) probe() {
 		}
 		hasAnswered = true
 
+		// A failed release can return to the queue. If markUp insisted on an empty queue, this loop could
+		// resend that release without a pause, and keep a working node down. A later probe retries it.
 		wasDown, isUp := s.queue.markUp(someFailed)
 		if wasDown != nil {
 			s.updateAvailability(nil)
@@ -98,12 +101,14 @@ func (s *sender) probe() {
 	}
 }
 
-// sendProbe sends one batch of a probe. hasAnswered is set for every batch but the first.
+// sendProbe sends one batch of a probe: unacknowledged releases, a [Ping], or both. hasAnswered is set for
+// every batch but the first.
 func (s *sender) sendProbe(hasAnswered bool) (isWorking, someFailed bool) {
 	now := clock.Now()
 	batch, count := s.queue.takeRetries(now, s.limit, hasAnswered)
 	switch {
 	case !hasAnswered && s.node.mayComeFromOneShard(s.node.Down()):
+		// The releases may all belong to the failed shard, so they cannot show whether another shard works.
 		batch = append(batch, pending{Request: pingRandomShard()})
 	case len(batch) == 0:
 		// This is not the PING command, which a server with paused writes would still answer.
@@ -114,7 +119,8 @@ func (s *sender) sendProbe(hasAnswered bool) (isWorking, someFailed bool) {
 	someSucceeded := slices.ContainsFunc(batch, func(p pending) bool { return p.reply.Err == nil })
 	someFailed = slices.ContainsFunc(batch, func(p pending) bool { return p.reply.Err != nil })
 
-	// A Fenced node must have executed a request. In Plain mode, every release may be for a failed shard.
+	// A Fenced node counts as working only if at least one request has succeeded. Plain mode does not
+	// require that, because every release may be for a failed shard of a node that otherwise works.
 	return outage == nil && (someSucceeded || s.node.cfg.Plain), someFailed
 }
 

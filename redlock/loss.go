@@ -61,6 +61,8 @@ func (a *attempt) logLost() {
 	if a.holder.quiet {
 		return
 	}
+
+	// If it was the last round that found the keys gone, an earlier failed renewal is not the cause.
 	fields := []any{"key", key, "fence", a.holder.fence, "reason", a.whyLost()}
 	if a.extends != nil && a.extends.failed != nil && a.machine.State == protocol.Lost {
 		fields = append(fields, "error", l.errorOf(opExtend, key, a.extends.failed).Error())

@@ -100,5 +100,6 @@ func isRefusal(r protocol.Reply) bool { return r.Vote == protocol.Refused }
 // isForced reports whether a forced unlock keeps the key locked on a node, even after a release.
 func isForced(r protocol.Reply) bool { return isRefusal(r) && r.Value.Forced() }
 
-// hasFreedKey is like isRefusal, for a node that had no reason to keep the key from other clients.
+// hasFreedKey is like isRefusal, for a node that had no reason to keep the key from other clients. A
+// refusal with an error comes from a node that may have lost locks, and is not granting new ones (R6).
 func hasFreedKey(r protocol.Reply) bool { return isRefusal(r) && r.Err == nil && !r.Value.Forced() }

@@ -186,6 +186,9 @@ func (l *Locker) awaitClocks(ctx context.Context) *failure {
 			return p.failure()
 		}
 	}
+
+	// Unknown clocks are not a failure, because a grant can do without a proposal. After a lost quorum
+	// or Close, the caller's own request finds and reports the problem, and the next call waits again.
 	l.knowsClocks.Store(m.KnowsClocks(clock.Now()))
 	return nil
 }

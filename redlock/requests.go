@@ -162,6 +162,7 @@ func (a *attempt) releaseRequest(now clock.Instant, e *protocol.Effect) *node.Re
 		return a.owner.Release(keysLast, node.ReleaseOptions{})
 	case !a.delivered() && !a.locker.isClosed():
 		// The lease never reached a caller, so the process keeps its position in the wait queues.
+		// After Close it has stopped waiting, and the undo must not add it to those queues again.
 		return a.owner.Undo(keysLast, node.ReleaseOptions{Place: a.place})
 	default:
 		return a.owner.Undo(keysLast, node.ReleaseOptions{})

@@ -31,7 +31,7 @@ const (
 )
 
 // mayComeFromOneShard reports whether outage, which may be nil, is an error reply that a proxy could have
-// passed on from one of its shards.
+// passed on from one of its shards. A node that is found through Sentinel or a cluster is a single server.
 func (n *Node) mayComeFromOneShard(outage *nodeerr.Error) bool {
 	if outage == nil || !n.cfg.Plain || access.Indirect(n.addr) {
 		return false
@@ -60,6 +60,7 @@ func (t *transport) findWorkingShard(batch []pending) bool {
 	}
 	_, _ = t.pipe.Exec(t.node.ctx)
 
+	// SET XX replies nil for a missing key, whereas a failed shard replies with an error.
 	wasExecuted := func(sample *redis.Cmd) bool { return sample.Err() == redis.Nil }
 	if !slices.ContainsFunc(samples, wasExecuted) {
 		return false

@@ -117,7 +117,8 @@ func NewHookedClient(parent context.Context, o *redis.Options, timeout time.Dura
 		ReadTimeout:           timeout,
 		WriteTimeout:          timeout,
 
-		// There is one connection, which stays open.
+		// There is one connection, which stays open; -1 disables the separate pool for pipelines and the idle
+		// limit. A command may have to wait while another one opens the connection and gets its reply.
 		PoolSize:         1,
 		PipelinePoolSize: -1,
 		ConnMaxIdleTime:  -1,
@@ -172,6 +173,8 @@ func (d *clientDialer) explain(err error) error {
 	if d.options.TLSConfig != nil {
 		err = nodeerr.ExplainTLSHangUp(err)
 	}
+
+	// go-redis unwraps the error of a dial, which would drop the name of the server that has failed.
 	if _, noMaster := errors.AsType[*access.NoMasterError](err); noMaster {
 		return nodeerr.Explain(err, d.timeout)
 	}
@@ -212,7 +215,7 @@ func Certificates(ctx context.Context, client *redis.Client) []*x509.Certificate
 	defer opened.Close()
 
 	inner, ok := opened.(socketConn)
-	if !ok {
+	if !ok { // The dial has failed, or a user's Dialer has returned a connection without a socket.
 		return nil
 	}
 	if secure, ok := inner.conn.Conn.(*tls.Conn); ok {

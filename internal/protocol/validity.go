@@ -12,8 +12,8 @@ import (
 // an allowance for clock drift, and a margin. That period is called the lease's window.
 
 // validityWindow returns the holder's window for a round that began at start. On top of the allowance for
-// clock drift, the window is shortened by a twentieth of the TTL, up to 250 ms, because a busy process needs
-// time to notify the holder (R8).
+// clock drift, the window is shortened by a twentieth of the TTL, between 1 ms and 250 ms, because a busy
+// process needs time to notify the holder (R8).
 func validityWindow(start clock.Instant, ttl time.Duration) clock.Window {
 	w := clock.NewWindow(start, ttl) // the TTL less drift
 	margin := min(max(ttl/20, time.Millisecond), 250*time.Millisecond)
@@ -71,6 +71,8 @@ func SurvivableOutage(ttl time.Duration) time.Duration {
 // Verify ends a held lease unless it is valid now. Call it before the holder is told that it is.
 func (a *Attempt) Verify(now clock.Instant) (out Effects) {
 	a.loseIfExpired(&out, now)
+
+	// An unwatched lease can still be renewable after its window has closed; see [Attempt.Renewable].
 	if a.State == Held && a.Usable(now) == 0 {
 		a.lose(&out)
 	}

@@ -16,8 +16,9 @@ import (
 //
 // It only lowers the longest MaxTTL and raises Replicas, which that client then follows. It does not end
 // the restart wait, and raising Replicas may start a new one (R13). It does nothing if Init would refuse a
-// node, or if any node has a configuration or shows signs of use. The caller must therefore read the
-// settings again.
+// node, if want has another Deployment, or if any node has a configuration, shows signs of use, or has fewer
+// replicas online than Replicas. It also ignores failed writes. The caller must therefore read the settings
+// again.
 func (g *Group) OverrideFirstClient(ctx context.Context, want schema.Settings, setup Setup) {
 	m, all := g.Peek(ctx)
 	next := m.stored
@@ -41,7 +42,7 @@ func (g *Group) OverrideFirstClient(ctx context.Context, want schema.Settings, s
 	infos := m.infosOf(all)
 	m.each(func(i int, client *redis.Client) error {
 		info := infos[i]
-		if info.IsEmpty() {
+		if info.IsEmpty() { // There is nothing to replace, and Init will set the node up.
 			return nil
 		}
 		// If the node has granted a lock by now, its restart waits must keep covering that lock (R6).

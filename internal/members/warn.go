@@ -31,6 +31,8 @@ func (g *Group) warnLocked(m *Members) {
 // shorter. The client follows the nodes, so without a warning the difference would stay hidden
 // until all nodes lose their data or the given nodes are retired.
 func (g *Group) warnOfOwnSettingsLocked(m *Members) {
+	// The given nodes have the first indexes. A given node that has not responded may still turn out to be a
+	// member at another address.
 	given := quorum.All(len(g.given))
 	stable := m.Conf != nil && m.Conf.Next == nil
 	allGivenResponded := given&^g.responded == 0

@@ -48,8 +48,9 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 		undoTime := 100*time.Millisecond + 2*took
 		isSplit := seen.observe(now, failed, undoTime)
 		if isSplit {
+			// The lower bound spreads out the retries after a very fast round, and rand.N panics on 0.
 			backoff = rand.N(max(took<<min(tries, 3), time.Millisecond))
-		} else if !failed.otherSlot {
+		} else if !failed.otherSlot { // Another owner has won, and there is no other slot to try.
 			return nil, failed
 		}
 
@@ -89,6 +90,7 @@ func (r rivals) observe(now clock.Instant, lost *failure, undoTime time.Duration
 		}
 		other.nodes = other.nodes.With(i)
 
+		// During a change of nodes, a holder may have a majority of only the old ones.
 		if lost.members.Present().Won(other.nodes) || now.Sub(other.since) > undoTime {
 			return false
 		}

@@ -33,7 +33,7 @@ func (c *call) inquireLocked(owner *node.Owner) {
 func (c *call) needsHolder(now clock.Instant) bool {
 	left := c.waiter.patience - now.Sub(c.began)
 	q := c.waiter.queue
-	if q.lastLost == nil {
+	if q.lastLost == nil { // There is no polling interval yet, so allow for one round that times out.
 		return left < c.locker.cfg.NodeTimeout
 	}
 
@@ -51,7 +51,7 @@ func (f *failure) withHolderOf(earlier *failure) *failure {
 	}
 	known := protocol.WhoHolds(earlier.members.Present(), earlier.replies, earlier.withoutError()).Reply
 	known.Left -= f.at.Sub(earlier.at).Round(time.Millisecond)
-	if known.Left <= 0 {
+	if known.Left <= 0 { // This is also the case if the earlier round did not read the holder.
 		return f
 	}
 
@@ -85,6 +85,7 @@ func (q *localQueue) leastPatience() time.Duration {
 }
 
 // hurryLocked makes a process that is deferring ask again in time for w, which has just joined the queue.
+// A process defers for at most half of a caller's patience; see [protocol.Turns.Claim].
 func (q *localQueue) hurryLocked(w *waiter) {
 	if q.others != nil && q.turns.Defers() {
 		q.others.wait.RetryWithin(w.began, w.patience/2)

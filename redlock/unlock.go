@@ -70,7 +70,7 @@ func (lease *Lease) beginFinish(e *ending, patience protocol.Patience) (decided 
 
 	if err := lease.errBeforeRequest(now); err != nil {
 		// A key with an expiry stays locked after the lease has ended. Unlock can still free it after a loss,
-		// but not after Close.
+		// but not after Close. A holder that had handed off the lease no longer has a key to free.
 		freesKeptKey := a.ending.kind == keepUntilExpiry && e.kind == deleteFromNodes
 		switch {
 		case freesKeptKey && err == ErrLost:
@@ -122,7 +122,7 @@ func (a *attempt) beginLastRound(now clock.Instant, patience protocol.Patience) 
 
 	// Waiting is pointless once the ticket may have expired on the nodes that replied first.
 	switch {
-	case e.kind == passToTicket && e.ttl > 0:
+	case e.kind == passToTicket && e.ttl > 0: // With 0, the lease's TTL, the round already ends in time.
 		a.applyEffects(now, a.machine.ShortenLastRound(now, timing.EarliestExpiry(e.ttl)))
 	case e.kind == returnToTicket:
 		// Even if the ticket has expired, the nodes need time to release the lease's keys.
@@ -139,7 +139,7 @@ func (a *attempt) finishLost(now clock.Instant, e *ending, patience protocol.Pat
 		return nil
 	}
 
-	decided := newSignal()
+	decided := newSignal() // It is not borrowed from the pool, because no caller returns it.
 	a.decided = decided
 	a.ending = e
 	a.keepTTL = e.ttl

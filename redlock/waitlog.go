@@ -28,7 +28,7 @@ func (c *core) waitReports(now clock.Instant) []func() {
 	}
 
 	if !s.sawOutage && s.blocked == nil {
-		c.waitLog.outage = ""
+		c.waitLog.outage = "" // The outage is over, so log the next one even if it has the same cause.
 	}
 	return s.reports
 }
@@ -57,7 +57,7 @@ func (s *waitSurvey) visit(q *localQueue) {
 
 	isHeld := errors.Is(why.cause, ErrHeld)
 	after := reportAfter
-	if !isHeld && why != overloaded {
+	if !isHeld && why != overloaded { // An overload is not an outage, because the nodes are still granting locks.
 		after = reportNoQuorumAfter
 	}
 	if s.now.Sub(first.began) < after { // The queue is FIFO, so no other waiter is due either.

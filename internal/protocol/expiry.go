@@ -71,10 +71,11 @@ func (a *Attempt) KeyTTL(now clock.Instant) time.Duration {
 		return a.TTL
 	}
 
-	left := a.p.MaxHold
+	left := a.p.MaxHold // During the write-back, the holder's time has not begun yet.
 	if a.State.wasHeld() {
 		left = a.holding.Left(now)
 	}
+	// Requests carry whole milliseconds, and rounding down would free the key before the expiry.
 	roundedUp := (left + time.Millisecond - 1).Truncate(time.Millisecond)
 	return max(a.TTL, roundedUp)
 }
@@ -100,7 +101,7 @@ func (a *Attempt) Watch(now clock.Instant) {
 		return
 	}
 	a.isWatched = true
-	a.awaitsBudget = false
+	a.awaitsBudget = false // The lease depends on its renewals, so they cannot wait for the budget.
 	if a.kept == nil {
 		return // The window never exceeded one TTL.
 	}
@@ -138,7 +139,7 @@ func (a *Attempt) WasLeftToExpire(at clock.Instant) bool {
 // KeyOutlivesExpiry reports whether a lease has reached its expiry, but a node may keep its key for longer.
 // That is the case after a recent renewal, which lasts for at least a TTL, or if the expiry was moved earlier.
 func (a *Attempt) KeyOutlivesExpiry(now clock.Instant) bool {
-	if !a.ReliesOnExpiry() {
+	if !a.ReliesOnExpiry() { // Such a lease reaches its expiry only within a TTL of a grant or renewal.
 		return a.HeldTooLong(now)
 	}
 
@@ -148,13 +149,15 @@ func (a *Attempt) KeyOutlivesExpiry(now clock.Instant) bool {
 	return hasExpired && (wasRenewedRecently || a.kept.longest.Left(now) > 0)
 }
 
-// hasLongExpiry reports whether the nodes must keep the key for longer than a grant lasts.
+// hasLongExpiry reports whether the nodes must keep the key for longer than a grant lasts. A
+// difference below a millisecond arises when the TTL is the expiry itself, truncated to milliseconds.
 func (a *Attempt) hasLongExpiry() bool {
 	return a.p.KeepsKey() && a.p.MaxHold-a.TTL >= time.Millisecond
 }
 
 // onKeyCreated sends the expiry to a node that has granted the key to a lease that is already held.
-// Such a late grant or regrant carried only the TTL (rule 1 above).
+// Such a late grant or regrant carried only the TTL (rule 1 above), which is enough if the expiry is
+// less than a TTL away.
 func (a *Attempt) onKeyCreated(out *Effects, now clock.Instant, node int) {
 	if a.State == Held && a.hasLongExpiry() && a.KeyTTL(now) > a.TTL {
 		out.add(Effect{Kind: Send, Op: WriteBack, Nodes: quorum.Set(0).With(node)})

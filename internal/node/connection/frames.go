@@ -23,6 +23,7 @@ func (f *frameCounter) scan(data []byte, limit int64) (n int) {
 			continue
 		}
 
+		// Every line is scanned as if it held a length. endLine ignores the result for the kinds that do not.
 		switch b := data[n]; {
 		case f.kind == 0:
 			f.beginLine(b)

@@ -15,6 +15,7 @@ import (
 // ReadReports returns the heartbeat reports stored under prefix on client's server. It does not
 // modify anything.
 func ReadReports(ctx context.Context, client redis.Scripter, prefix string) (string, error) {
+	// The arguments are a process ID, its TTL and its report. With an empty ID, the script only reads.
 	reply, err := client.Eval(ctx, HeartbeatSource, []string{MembersKey(prefix)}, "", 0, "").StringSlice()
 	if err != nil || len(reply) == 0 {
 		return "", err
@@ -31,7 +32,7 @@ func DeleteValues(ctx context.Context, client redis.Scripter, info Info, values 
 	args := []any{info.Meta, noDeadline}
 	for key, value := range values {
 		keys = append(keys, key)
-		args = append(args, string(value), "", 0, "")
+		args = append(args, string(value), "", 0, "") // from, to, ttl and tombstone; see lua/repair.lua
 	}
 
 	reply, err := client.Eval(ctx, RepairSource, keys, args...).Slice()

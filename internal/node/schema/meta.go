@@ -30,7 +30,8 @@ type Meta struct {
 	Durable bool
 	// Run is the run ID of the server process that wrote the value, or "-" if it is unknown.
 	Run string
-	// History is "REPLID/EVICTED". It changes on every promotion or eviction.
+	// History is "REPLID/EVICTED". It changes on every promotion or eviction. REPLID is "-" unless the
+	// server is a promoted replica.
 	History string
 	// Links is the total number of replica connections as of the last time the node's info was read
 	// (R13). It is stored only if Replicas is set.

@@ -29,8 +29,8 @@ type Reader struct {
 // two round trips. Redis Software, Redis Cloud and Azure Managed Redis do not allow INFO in scripts.
 func (r *Reader) NeedsSeparateINFO() bool { return r.viaClient }
 
-// IsRoutine reports whether the last read has succeeded, and [Reader.Doubt] has not been called since.
-// A routine read skips the permission check, which performs writes.
+// IsRoutine reports whether the next read skips the permission check, which performs writes. It does if the
+// last read has succeeded and was not [Info.Unstored], and [Reader.Doubt] has not been called since.
 func (r *Reader) IsRoutine() bool { return r.isRoutine }
 
 // Doubt makes the next read check the permissions again. Call it for a new connection, and after a
@@ -69,7 +69,7 @@ func (r *Reader) Parse(reply []any) (Info, error) {
 
 func (r *Reader) remember(info Info) {
 	r.viaClient = info.viaClient
-	r.isRoutine = !info.Unstored
+	r.isRoutine = !info.Unstored // The script cannot check the permissions on a server that rejects all writes.
 }
 
 // read runs the script. If the script cannot call INFO, read calls it and passes its output to the script.
@@ -81,6 +81,7 @@ func (r *Reader) read(ctx context.Context, client redis.Cmdable, s Settings, u U
 		}
 	}
 
+	// A server that denies INFO can still be a node, so after an error reply the script runs without the output.
 	text, refused := client.Info(ctx).Result()
 	if refused != nil && !nodeerr.IsServerError(refused) {
 		return Info{}, refused
@@ -92,14 +93,14 @@ func (r *Reader) read(ctx context.Context, client redis.Cmdable, s Settings, u U
 		info.Unknown = nodeerr.Explain(refused, 0).Error()
 	case !info.hasINFO:
 		info.Unknown = "INFO reports no run_id"
-	default:
+	default: // The separate call has helped, so later reads begin with it.
 		info.viaClient = true
 	}
 	return info, err
 }
 
-// arguments returns the script's arguments. text is the INFO output, if the script cannot call INFO
-// itself.
+// arguments returns the arguments that lua/info.lua documents. text is the INFO output, if the script
+// cannot call INFO itself.
 func (r *Reader) arguments(s Settings, u Update, text string) []any {
 	storesSettings := 0
 	if u.Settings {

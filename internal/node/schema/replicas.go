@@ -26,13 +26,15 @@ func UnconfirmedError(have, syncing, replicas int) *nodeerr.Error {
 }
 
 // Replicated returns how many replicas have received everything that client's master has written so
-// far. It waits for want replicas, for up to half the client's timeout. It is meant for operator
-// writes, which bypass the node's queue.
+// far. It waits for want replicas, for up to half the client's timeout. It is meant for callers that bypass
+// the node's queue, such as operators. If want is 0, it returns 0 without asking the server.
 func Replicated(ctx context.Context, client *redis.Client, want int) (int, error) {
 	if want == 0 {
 		return 0, nil
 	}
 
+	// WAIT covers only what precedes the last write on its own connection, so the script makes a write that has
+	// no net effect. The timeout is at least 1 ms, because 0 would block forever.
 	pipe := client.Pipeline()
 	pipe.Eval(ctx, TouchSource, nil)
 	wait := redis.NewIntCmd(ctx, "WAIT", want, max(1, client.Options().ReadTimeout.Milliseconds()/2))

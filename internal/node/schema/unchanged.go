@@ -12,6 +12,7 @@ import (
 // cannot if the script's result could change merely because time passes, or if the server hides
 // something that the recheck needs.
 func (i *Info) AllowsRecheck() bool {
+	// A replica can come online, and a write error can clear, without changing anything that a recheck compares.
 	isSettled := i.RestartWait() == 0 && !i.Suspect && i.Online == i.Replicas && i.WriteError == ""
 	return isSettled && i.HasRunID() && !i.viaClient
 }
@@ -64,6 +65,8 @@ func scanINFO(text []byte) infoFields {
 	m := missingField
 	f := infoFields{m, m, m, m, m, [...][]byte{m, m, m, m, m}}
 	for line := range bytes.Lines(text) {
+		// A line without a colon gets the empty name, which matches no field. As in lua/server.lua, a field that
+		// is repeated keeps its first value.
 		colon := max(0, bytes.IndexByte(line, ':'))
 		if field := f.named(line[:colon]); field != nil && bytes.Equal(*field, m) {
 			if value := bytes.TrimRight(line[colon+1:], "\r\n"); len(value) > 0 {

@@ -18,8 +18,8 @@ const ACL = "~quorumlock:* resetchannels &quorumlock:* +@scripting +@pubsub +@st
 // PlainACL is like [ACL], for a user that locks only in Plain mode.
 const PlainACL = "~quorumlock:* +@connection +eval +evalsha +set +get +del +pexpire +pttl"
 
-// serverErrors classifies Redis errors by prefix (see createSharedObjects in src/server.c). Each
-// entry's Text is advice that is appended to the server's message.
+// serverErrors classifies Redis errors by prefix (see createSharedObjects in src/server.c). The first
+// entry that matches wins, ignoring case. Its Text is advice that is appended to the server's message.
 var serverErrors = []struct {
 	begins string
 	Error

@@ -67,7 +67,7 @@ func (r Rule) Vote(yes, no Set) Decision {
 	switch {
 	case r.Won(yes):
 		return Won
-	case !r.Won(^no):
+	case !r.Won(^no): // Not even yes votes from all other nodes would be enough.
 		return Lost
 	default:
 		return Pending
@@ -75,7 +75,7 @@ func (r Rule) Vote(yes, no Set) Decision {
 }
 
 // Decide is like [Rule.Vote], but takes vote counts. It is valid only for a rule with a single set
-// of nodes, where it does not matter which nodes voted.
+// of nodes, where it does not matter which nodes voted. Under the zero Rule, it returns [Lost].
 func (r Rule) Decide(yes, no int) Decision {
 	need := r.Need()
 	switch {

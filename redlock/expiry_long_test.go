@@ -225,6 +225,10 @@ func (s longScene) lockMany(count int) (last *redlock.Lease) {
 func TestLocksLeftToExpireShareABudget(t *testing.T) {
 	withLongExpiryOn(t, 1, func(s longScene) {
 		last := s.lockMany(400)
+
+		// The budget is spent in a burst every second, starting about now. Counting begins between two
+		// bursts, because one that waits behind the last lock would be counted too.
+		time.Sleep(time.Second / 2)
 		if sent := s.paths[0].commandsDuring(func() { time.Sleep(20 * time.Second) }); sent > 200 || sent < 150 {
 			s.Errorf("got %d commands in 20 s", sent)
 		}

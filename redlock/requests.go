@@ -151,7 +151,7 @@ func (a *attempt) releaseRequest(now clock.Instant, e *protocol.Effect) *node.Re
 	// The ticket's owner still holds the lock after a failed Resume. Restoring the ticket must therefore
 	// wait for slow nodes, so even an undo is sent as a holder's release (R9).
 	if a.ending.kind == returnToTicket {
-		return a.owner.Release(a.ticketTTL(), a.toTicket(now))
+		return a.owner.Release(a.replacedTicketTTL(), a.toTicket(now))
 	}
 
 	// A release is retried for as long as the keys might still exist. After a Resume, that can be as

@@ -132,9 +132,9 @@ func (e *earlySender) forget(r *Request) (p *pending, wasAwaited bool) {
 	return p, wasAwaited
 }
 
-// finish is called after every try of the batch, with the result of the batch's own pipeline. It returns the
-// result for the whole batch, including the requests that were sent early.
-func (e *earlySender) finish(try tryResult) tryResult {
+// mergeResults is called after every try of the batch, with the result of the batch's own pipeline. It returns
+// the result for the whole batch, including the requests that were sent early.
+func (e *earlySender) mergeResults(try tryResult) tryResult {
 	// If the batch had no pipeline of its own, nothing has read the early replies yet.
 	if len(e.parts) > 0 && e.trips == 0 && !e.conn.IsClosed() {
 		if err := e.conn.Flush(e.t.node.ctx, e.t.client); err != nil {

@@ -22,15 +22,14 @@ const mostTries = 10
 func (t *transport) sendFenced(batch []pending) (outage *nodeerr.Error) {
 	for tries := 1; ; tries++ {
 		invocations, infoOutage := t.preparePipeline(batch)
-		try := t.early.finish(t.sendInvocations(invocations)) // finish adds the results of requests sent early.
+		try := t.early.mergeResults(t.sendInvocations(invocations))
 
 		outage = t.outageOf(try, tries)
 		if outage != nil { // The grants may still be on their way.
 			t.grantsUntil = t.lastDeadline
 		}
 		if outage != nil || infoOutage != nil {
-			// The Redis user may have lost a permission, so the next read of the info must check permissions.
-			t.reader.Doubt()
+			t.reader.RequirePermissionCheck() // The Redis user may have lost a permission.
 			return cmp.Or(outage, infoOutage)
 		}
 		if !try.again {
@@ -310,7 +309,7 @@ func (t *transport) readInvocations(invocations []invocation, sendErr error, lac
 		case redis.HasErrorPrefix(err, "NOSCRIPT"):
 			// The server may have restarted behind a proxy that kept the connection open.
 			clear(t.loaded)
-			t.node.infoAsked.Store(true)
+			t.node.infoRequested.Store(true)
 			try.lacksScript = true
 			try.again = true
 
@@ -324,7 +323,7 @@ func (t *transport) readInvocations(invocations []invocation, sendErr error, lac
 
 		default:
 			why := nodeerr.Explain(err, t.cfg.Timeout)
-			t.reader.Doubt() // The cause may be a lost permission, which a routine read of the info would miss.
+			t.reader.RequirePermissionCheck() // The cause may be a lost permission, which a routine read of the info would miss.
 			if why.Unavailable {
 				try.outage = why
 			} else if len(inv.requests) == 1 {

@@ -252,7 +252,7 @@ func (c *plainCommands) readStanding() {
 
 // aboutPlainKey is [aboutKeys] for Plain mode, which needs fewer permissions than [nodeerr.ACL].
 func aboutPlainKey(e *nodeerr.Error, key string) *nodeerr.Error {
-	said, forbidsKey := refusalOf(e)
+	said, forbidsKey := splitPermissionAdvice(e)
 	if e.Code != nodeerr.Forbidden || forbidsKey {
 		return aboutKeys(e, []string{key})
 	}

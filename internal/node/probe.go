@@ -65,7 +65,7 @@ func (s *sender) restartWaitPause(state queueState) time.Duration {
 
 	pause := min(time.Since(s.refusingSince)/2, maxRestartWaitPause)
 	untilReady := s.notGranting.RetryAfter + rand.N(maxBackoff/2) // Jitter staggers the clients.
-	return min(pause-rand.N(pause/4+1), untilReady)               // Without the +1, rand.N could get 0 and panic.
+	return min(pause-rand.N(pause/4+1), untilReady)
 }
 
 // probe tests the node, and resends its unacknowledged releases in as many batches as they need. If the

@@ -39,9 +39,9 @@ func (m *turnsMachine) handle(e *event) []string {
 			reply.Value = ReservedPrefix
 		}
 		round := LostRound{Replies: []Reply{reply}, Waits: e.number("waits", 1)}
-		return []string{fmt.Sprint("retry within ", m.t.Refused(e.now(), round, 0.5))}
+		return []string{fmt.Sprint("retry within ", m.t.RecordRefusal(e.now(), round, 0.5))}
 	case "won":
-		hasClaim = m.t.Won(e.now(), e.now())
+		hasClaim = m.t.RecordWin(e.now(), e.now())
 	case "stop":
 		hasClaim = m.t.Stop()
 	case "idle":

@@ -30,27 +30,27 @@ type Reader struct {
 func (r *Reader) NeedsSeparateINFO() bool { return r.viaClient }
 
 // IsRoutine reports whether the next read skips the permission check, which performs writes. It does if the
-// last read has succeeded and was not [Info.Unstored], and [Reader.Doubt] has not been called since.
+// last read has succeeded and was not [Info.Unstored], unless [Reader.RequirePermissionCheck] has been called since.
 func (r *Reader) IsRoutine() bool { return r.isRoutine }
 
-// Doubt makes the next read check the permissions again. Call it for a new connection, and after a
-// request has failed.
-func (r *Reader) Doubt() { r.isRoutine = false }
+// RequirePermissionCheck makes the next read check the permissions again. Call it for a new connection, and
+// after a request has failed.
+func (r *Reader) RequirePermissionCheck() { r.isRoutine = false }
 
 // Read is like [ReadInfo]. If isCached is set, it first tries to call the script by its hash.
 func (r *Reader) Read(ctx context.Context, client redis.Cmdable, s Settings, u Update, isCached bool) (Info, error) {
 	info, err := r.read(ctx, client, s, u, isCached)
 	if err != nil {
-		r.Doubt()
+		r.RequirePermissionCheck()
 		return info, err
 	}
 	r.remember(info)
 	return info, nil
 }
 
-// Confirm reads the info again on a node for which [Reader.NeedsSeparateINFO] is true, to compare it with the
-// last one. It checks the permissions, and does not change r.
-func (r *Reader) Confirm(ctx context.Context, client redis.Cmdable, s Settings) (Info, error) {
+// Reread reads the info again on a node for which [Reader.NeedsSeparateINFO] is true, so that the caller can
+// compare it with the last one. It checks the permissions, and does not change r.
+func (r *Reader) Reread(ctx context.Context, client redis.Cmdable, s Settings) (Info, error) {
 	return (&Reader{viaClient: r.viaClient}).read(ctx, client, s, Update{}, true)
 }
 

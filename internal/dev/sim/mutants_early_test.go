@@ -31,6 +31,8 @@ var earlyMutants = []mutant{
 		"release.sentBefore = false", "release.sentBefore = MUTANT"},
 	{"early: a vote counts despite new info", "internal/node TestEarlyGrantBehindNewInfo", earlyReply,
 		"|| !isUnchanged ||", "|| (!isUnchanged && !MUTANT) ||"},
+	{"early: a vote counts although the info script has failed", "redlock TestEarlyVoteAfterNOSCRIPTAndAFailedInfoScript", earlyReply,
+		"&& !t.reader.hasFailed &&", "&& (!t.reader.hasFailed || MUTANT) &&"},
 	{"early: a grant passes a release that lacks its script", "internal/node TestEarlyReleaseLacksItsScript", earlyReply,
 		"|| result.lacksScript", "|| (result.lacksScript && !MUTANT)"},
 	{"early: a lost Fenced grant leaves no tombstone", "internal/node TestEarlyGrantOutlivesItsConnection", earlyReply,

@@ -57,6 +57,7 @@ func (g *Group) warnOfOwnSettingsLocked(m *Members) {
 			least = min(least, info.Settings.Replicas)
 		}
 	}
+	// Without a configuration, the client's own Replicas applies, so there is nothing to warn about.
 	if m.Conf != nil && own > least {
 		g.warnOnceLocked(FewerReplicas, "own", own, "nodes", least)
 	}

@@ -14,6 +14,8 @@ func (r *Request) mayGoEarly() bool {
 	// Grants and write-backs have a script only in Fenced mode.
 	acquiresPlainLock := r.script == nil && (r.Op == protocol.Grant || r.Op == protocol.WriteBack)
 	isOrdinary := r.fastPath || acquiresPlainLock
+
+	// chooseEarlyLocked checks only a request's first key for conflicts, and a claim also writes the turn key.
 	return isOrdinary && !r.sentBefore && !r.AfterGrants && len(r.owner.keys) == 1 && r.owner.plain().claim == nil
 }
 

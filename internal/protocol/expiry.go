@@ -139,7 +139,8 @@ func (a *Attempt) WasLeftToExpire(at clock.Instant) bool {
 // KeyOutlivesExpiry reports whether a lease has reached its expiry, but a node may keep its key for longer.
 // That is the case after a recent renewal, which lasts for at least a TTL, or if the expiry was moved earlier.
 func (a *Attempt) KeyOutlivesExpiry(now clock.Instant) bool {
-	if !a.ReliesOnExpiry() { // Such a lease reaches its expiry only within a TTL of a grant or renewal.
+	// A lease that depends on renewals can reach its expiry only within a TTL of a grant or renewal.
+	if !a.ReliesOnExpiry() {
 		return a.HeldTooLong(now)
 	}
 

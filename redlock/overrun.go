@@ -101,5 +101,5 @@ func isRefusal(r protocol.Reply) bool { return r.Vote == protocol.Refused }
 func isForced(r protocol.Reply) bool { return isRefusal(r) && r.Value.Forced() }
 
 // hasFreedKey is like isRefusal, for a node that had no reason to keep the key from other clients. A
-// refusal with an error comes from a node that has lost data (R6), or whose clock has jumped (A2).
+// refusal with an error comes from a node that may have lost data (R6), or whose clock has jumped (A2).
 func hasFreedKey(r protocol.Reply) bool { return isRefusal(r) && r.Err == nil && !r.Value.Forced() }

@@ -57,7 +57,7 @@ func (g *Group) warnOfOwnSettingsLocked(m *Members) {
 			least = min(least, info.Settings.Replicas)
 		}
 	}
-	// Without a configuration, the client's own Replicas applies, so there is nothing to warn about.
+	// Without a configuration, the client uses at least its own Replicas, so there is nothing to warn about.
 	if m.Conf != nil && own > least {
 		g.warnOnceLocked(FewerReplicas, "own", own, "nodes", least)
 	}

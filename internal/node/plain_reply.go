@@ -105,7 +105,8 @@ func (c *plainCommands) isGranted() bool {
 	return c.Op.Grants() && c.main != nil && c.main.Val() == "OK"
 }
 
-// readGrant reads the result of SET NX, which is OK if the key was free, and otherwise nil.
+// readGrant reads the result of SET NX, which is OK if the key was free, and otherwise nil. A grant that
+// defers to other processes sends no SET, and counts as refused.
 func (t *transport) readGrant(c *plainCommands, result any) *nodeerr.Error {
 	switch {
 	case c.isGranted():

@@ -80,7 +80,8 @@ func (a *Attempt) KeyTTL(now clock.Instant) time.Duration {
 	return max(a.TTL, roundedUp)
 }
 
-// LongestKeyTTL returns how long any node may still keep the key if it is not released.
+// LongestKeyTTL returns how long any node may still keep the key if it is not released. Callers must allow
+// for a job's or a ticket's longer TTL themselves.
 func (a *Attempt) LongestKeyTTL(now clock.Instant) time.Duration {
 	if a.kept == nil {
 		return a.TTL

@@ -40,8 +40,8 @@ func (a *Attempt) holdIfValid(out *Effects, now clock.Instant) {
 	out.add(Effect{Kind: Decided})
 }
 
-// Usable returns how much longer the holder may use the lease, or could use it if the open round
-// were won. It returns 0 once the lease has ended.
+// Usable returns how much longer the holder may use the lease. While the lease is being acquired, it
+// assumes that the open round is won. It returns 0 once the lease has ended.
 func (a *Attempt) Usable(now clock.Instant) time.Duration {
 	switch {
 	case a.State.IsFinal():

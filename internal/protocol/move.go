@@ -1,0 +1,65 @@
+package protocol
+
+import (
+	"time"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// This file lets a lease follow a change of its nodes (R10).
+
+// Move switches a held lease, or a Detach in progress, to another configuration. maxTTL has the same
+// meaning as in Start. Nodes that are new to the lease are asked to grant the key. The nodes in joining
+// are asked too, even if the lease already knows them, because a node's locks are deleted when it
+// rejoins. Move then restarts the Detach, or renews the lease if Renew is set or a renewal is in
+// progress. The open round cannot continue, because the nodes reject requests for an older configuration.
+//
+// In any other state Move reports false, because a round that acquires or releases the key must
+// finish on the nodes where it started.
+func (a *Attempt) Move(now clock.Instant, rule quorum.Rule, joining quorum.Set, maxTTL time.Duration) (out Effects, moved bool) {
+	if a.loseIfExpired(&out, now) || !a.canMove() {
+		return out, false
+	}
+
+	added := rule.Members()&^a.rule.Members() | joining
+	a.TTL = a.p.ttlWithin(maxTTL)
+	a.adoptRule(&out, now, rule, added)
+
+	switch {
+	case a.isDetaching():
+		a.releaseOnAllNodes(&out, now, Detach, a.round.time.Left(now))
+	case a.p.Renew || a.round.open:
+		a.extend(&out, now)
+	}
+	return out, true
+}
+
+// Reroute is like Move, but the configuration is unchanged: the client merely reaches some servers at
+// other addresses, so rule has other nodes in their place. An open round continues, and only those nodes
+// are sent its request. Starting over would discard the replies in flight, and on slow nodes the window
+// could close first (R9).
+func (a *Attempt) Reroute(now clock.Instant, rule quorum.Rule) (out Effects, moved bool) {
+	if a.loseIfExpired(&out, now) || !a.canMove() {
+		return out, false
+	}
+
+	added := rule.Members().Without(a.rule.Members())
+	a.adoptRule(&out, now, rule, added)
+
+	if a.round.open && added != 0 {
+		a.round.replaceNodes(rule)
+		out.add(Effect{Kind: Send, Op: a.round.Op, Round: a.round.ID, Nodes: added, MaxWait: a.round.time.Left(now)})
+	}
+	return out, true
+}
+
+func (a *Attempt) canMove() bool { return a.State == Held || a.isDetaching() }
+
+// adoptRule makes rule apply to future rounds, and asks the added nodes to grant the key.
+func (a *Attempt) adoptRule(out *Effects, now clock.Instant, rule quorum.Rule, added quorum.Set) {
+	a.rule = rule
+	if a.State != Lost { // A lost lease can be detaching (see FinishLost), but never gets a key back (R7).
+		a.regrant(out, now, added)
+	}
+}

@@ -2,8 +2,8 @@ package redlock_test
 
 import (
 	"context"
+	"errors"
 	"net"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,8 +13,28 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// A client that knows a node by an unlisted name switches to the listed one when the node restarts without
-// its ID. The replies that slow nodes have in flight still count, or a lease could run out of time (R9).
+// lockThroughAlias locks "k" on the servers a, b and c, from a client that knows c by an unlisted name. If c
+// restarts without its ID, the client switches to the listed name, and switched is canceled.
+func lockThroughAlias(t *testing.T, servers testutil.Servers, cfg redlock.Config) (lease *redlock.Lease, switched context.Context) {
+	testutil.Must(t, testutil.Locker(t, cfg, servers.Options("abc")...).Init(t.Context()))
+
+	switched, reportSwitch := context.WithCancel(t.Context())
+	t.Cleanup(reportSwitch)
+	dial := func(ctx context.Context, network, addr string) (net.Conn, error) {
+		if addr == "c:6379" {
+			reportSwitch()
+		}
+		return servers.Dial(ctx, network, addr)
+	}
+
+	l := testutil.Locker(t, cfg, testutil.Options("c.example:6379", dial))
+	must(l.Check(t.Context()))
+	lease = mustLock(t, l, "k")
+	time.Sleep(100 * time.Millisecond) // Let the grant reach the third node.
+	return lease, switched
+}
+
+// The replies that slow nodes have in flight still count after a switch, or a lease could run out of time (R9).
 func TestSwitchOfAddressCostsNoRoundTrip(t *testing.T) {
 	const roundTrip = 1600 * time.Millisecond
 	for name, call := range map[string]func(*testing.T, *redlock.Lease) error{
@@ -27,19 +47,9 @@ func TestSwitchOfAddressCostsNoRoundTrip(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				servers := testutil.Start(t, "abc")
-				testutil.Must(t, testutil.Locker(t, redlock.Config{}, servers.Options("abc")...).Init(t.Context()))
+				lease, switched := lockThroughAlias(t, servers, redlock.Config{NoRenew: true})
 
-				var dialed sync.Map
-				dial := func(ctx context.Context, network, addr string) (net.Conn, error) {
-					dialed.Store(addr, true)
-					return servers.Dial(ctx, network, addr)
-				}
-				l := testutil.Locker(t, redlock.Config{NoRenew: true}, testutil.Options("c.example:6379", dial))
-				must(l.Check(t.Context()))
-				lease := mustLock(t, l, "k")
-				time.Sleep(time.Second) // Let the grant reach the third node.
-
-				// Node c reports its data loss halfway through the round.
+				// Node c reports its data loss while the other replies are in flight.
 				delayAnswers([]*memory.Link{&servers['a'].Link, &servers['b'].Link}, roundTrip)
 				servers['c'].Slow(0, roundTrip/4)
 				servers['c'].Restart(true)
@@ -49,10 +59,33 @@ func TestSwitchOfAddressCostsNoRoundTrip(t *testing.T) {
 				if took := time.Since(began); took > roundTrip*5/4 {
 					t.Errorf("the call took %v, want one round trip of %v", took, roundTrip)
 				}
-				if _, ok := dialed.Load("c:6379"); !ok {
+				if switched.Err() == nil {
 					t.Error("the client did not switch to the listed address")
 				}
 			})
 		})
 	}
+}
+
+// If the switch comes between two renewals, the refusals of the new node soon count toward a loss.
+func TestLossIsNoticedAfterASwitchOfAddress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		servers := testutil.Start(t, "abc")
+		lease, switched := lockThroughAlias(t, servers, redlock.Config{})
+
+		// The other nodes decide the renewal before c reports its data loss.
+		servers['c'].Slow(time.Millisecond, 0)
+		servers['c'].Restart(true)
+		<-switched.Done()
+		time.Sleep(300 * time.Millisecond)
+
+		// Nodes a and c decide the release.
+		servers['b'].Slow(5*time.Millisecond, 0)
+		for _, s := range servers {
+			s.Execute([]string{"DEL", "k"})
+		}
+		if err := lease.Unlock(t.Context()); !errors.Is(err, redlock.ErrLost) {
+			t.Errorf("got %v for a key that no node has, want ErrLost", err)
+		}
+	})
 }

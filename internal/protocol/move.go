@@ -36,21 +36,25 @@ func (a *Attempt) Move(now clock.Instant, rule quorum.Rule, joining quorum.Set, 
 }
 
 // Reroute is like Move, but the configuration is unchanged: the client merely reaches some servers at
-// other addresses, so rule has other nodes in their place. An open round continues, and only those nodes
-// are sent its request. Starting over would discard the replies in flight, and on slow nodes the window
+// other addresses, so rule has new nodes in place of some old ones. An open round continues, and its request
+// is sent to the new nodes. Starting over would discard the replies in flight, and on slow nodes the window
 // could close first (R9).
 func (a *Attempt) Reroute(now clock.Instant, rule quorum.Rule) (out Effects, moved bool) {
+	if !a.round.open { // Renew as Move does, because refusals count toward a loss only under wonRule.
+		return a.Move(now, rule, 0, a.TTL)
+	}
 	if a.loseIfExpired(&out, now) || !a.canMove() {
 		return out, false
 	}
 
 	added := rule.Members().Without(a.rule.Members())
-	a.adoptRule(&out, now, rule, added)
-
-	if a.round.open && added != 0 {
-		a.round.replaceNodes(rule)
-		out.add(Effect{Kind: Send, Op: a.round.Op, Round: a.round.ID, Nodes: added, MaxWait: a.round.time.Left(now)})
+	if added == 0 {
+		return out, true
 	}
+
+	a.adoptRule(&out, now, rule, added)
+	a.round.replaceNodes(rule)
+	out.add(Effect{Kind: Send, Op: a.round.Op, Round: a.round.ID, Nodes: added, MaxWait: a.round.time.Left(now)})
 	return out, true
 }
 

@@ -32,7 +32,7 @@ var lockMutants = []mutant{
 	{"a replaced node keeps its vote", "internal/protocol TestAttemptScenarios", "internal/protocol/round.go",
 		"\tr.forget(r.rule.Members().Without(rule.Members()))\n", "\tif !MUTANT {\n\t\tr.forget(r.rule.Members().Without(rule.Members()))\n\t}\n"},
 	{"a vote follows its node to another member", "internal/members TestDiffersOnlyInAddresses", "internal/members/members.go",
-		"return wasReassigned && ", "return !MUTANT && wasReassigned && "},
+		"if id != \"\" && wasReassigned {", "if id != \"\" && wasReassigned && !MUTANT {"},
 	{"a lost round that does not hear all nodes", "redlock TestOnceKnowsOfTheFirstRun", "internal/protocol/attempt.go",
 		"a.round.exhaustive = true", "a.round.exhaustive = !MUTANT"},
 	{"no drift", "", "clock/clock.go",

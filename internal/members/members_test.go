@@ -47,3 +47,24 @@ func TestDiffersOnlyInAddresses(t *testing.T) {
 		}
 	}
 }
+
+// If two nodes exchange their members, the quorum rule stays the same, but the snapshot must not.
+func TestExchangeOfMembersIsPublished(t *testing.T) {
+	g := Group{observed: make([]observedState, 2)}
+	g.Members.Store(&Members{
+		Conf:  &Configuration{Number: 1, Nodes: []Member{{ID: "a"}, {ID: "b"}}},
+		Nodes: []*node.Node{{Index: 0}, {Index: 1}},
+	})
+
+	for _, ids := range [][]string{{"a", "b"}, {"b", "a"}} {
+		for index, id := range ids {
+			g.observed[index].info.ID = id
+		}
+		m := g.reconfigureLocked()
+		g.Members.Store(m)
+
+		if m.ID(0) != ids[0] || m.ID(1) != ids[1] {
+			t.Errorf("got the members %q and %q, want %q", m.ID(0), m.ID(1), ids)
+		}
+	}
+}

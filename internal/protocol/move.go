@@ -38,9 +38,9 @@ func (a *Attempt) Move(now clock.Instant, rule quorum.Rule, joining quorum.Set, 
 // Reroute is like Move, but the configuration is unchanged: the client merely reaches some servers at
 // other addresses, so rule has new nodes in place of some old ones. An open round continues, and its request
 // is sent to the new nodes. Starting over would discard the replies in flight, and on slow nodes the window
-// could close first (R9).
+// could close first (R9). Without an open round, Reroute is the same as Move.
 func (a *Attempt) Reroute(now clock.Instant, rule quorum.Rule) (out Effects, moved bool) {
-	if !a.round.open { // Renew as Move does, because refusals count toward a loss only under wonRule.
+	if !a.round.open { // The new nodes' refusals count toward a loss only once a renewal has updated wonRule.
 		return a.Move(now, rule, 0, a.TTL)
 	}
 	if a.loseIfExpired(&out, now) || !a.canMove() {

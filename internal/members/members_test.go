@@ -21,7 +21,7 @@ func TestDiffersOnlyInAddresses(t *testing.T) {
 		}
 		return g.membersForLocked(conf, m)
 	}
-	first := follow(&Members{Nodes: []*node.Node{{Index: 0}, {Index: 1}, {Index: 2}}}, "a", "b", "")
+	first := follow(&Members{Nodes: []*node.Node{{Index: 0}, {Index: 1}, {Index: 2}}, adapters: []*adapter{{}, {}, {}}}, "a", "b", "")
 	switched := follow(first, "a", "", "b")
 	changed := func(change func(*Members)) *Members {
 		m := follow(first, "a", "b", "")
@@ -52,8 +52,9 @@ func TestDiffersOnlyInAddresses(t *testing.T) {
 func TestExchangeOfMembersIsPublished(t *testing.T) {
 	g := Group{observed: make([]observedState, 2)}
 	g.Members.Store(&Members{
-		Conf:  &Configuration{Number: 1, Nodes: []Member{{ID: "a"}, {ID: "b"}}},
-		Nodes: []*node.Node{{Index: 0}, {Index: 1}},
+		Conf:     &Configuration{Number: 1, Nodes: []Member{{ID: "a"}, {ID: "b"}}},
+		Nodes:    []*node.Node{{Index: 0}, {Index: 1}},
+		adapters: []*adapter{{}, {}},
 	})
 
 	for _, ids := range [][]string{{"a", "b"}, {"b", "a"}} {

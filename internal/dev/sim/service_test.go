@@ -190,6 +190,7 @@ func (s *service) holdOne(c *workload.Client, key string) {
 func (s *service) detach(h *workload.Holding) (ticket string, err error) {
 	window := protocol.WindowLength(h.Lease.TTL())
 	began := time.Now()
+	s.hasTickets.Store(true)
 	ticket, err = h.Detach(context.Background(), time.Hour)
 
 	// Refusals can decide the round at any time, so only a timeout counts.
@@ -212,6 +213,7 @@ func (s *service) detachInTrouble(lease *redlock.Lease, key string, r *rand.Rand
 		n.Del(key)
 	}
 
+	s.hasTickets.Store(true)
 	if _, err := lease.DetachFor(stallingContext{context.Background(), stall}, time.Hour); err != nil {
 		s.setKey(key, undone)
 	} else {

@@ -286,7 +286,12 @@ func (p *process) isServedPromptly(span history.Span) bool {
 	if recordsObstacles := p.history.Nodes > 0; !recordsObstacles {
 		return !p.dead.Load() && !p.hasTickets.Load()
 	}
-	return !p.dead.Load() && p.history.Answering(p.id, span, p.cfg.NodeTimeout/2)
+
+	roundTrip := p.cfg.NodeTimeout / 2
+	if p.hasTickets.Load() { // Close repairs the tickets that a node has missed, which can take ten more round trips.
+		roundTrip /= 2
+	}
+	return !p.dead.Load() && p.history.Answering(p.id, span, roundTrip)
 }
 
 // run runs two storms and one rush. After each storm, locking must work again and no keys may be left

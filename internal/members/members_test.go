@@ -69,3 +69,20 @@ func TestExchangeOfMembersIsPublished(t *testing.T) {
 		}
 	}
 }
+
+// Two machines use the same loopback addresses for different servers, so the list has each address twice. When
+// the servers lose their IDs, each member must keep its node.
+func TestMembersKeepTheirNodesAtAmbiguousAddresses(t *testing.T) {
+	both := []string{"127.0.0.1:1", "127.0.0.1:2"}
+	read := &Configuration{Number: 1, Nodes: []Member{{"a", []string{"127.0.0.1:8"}}, {"b", []string{"127.0.0.1:9"}}}}
+	stored := &Configuration{Number: 1, Nodes: []Member{{"a", both}, {"b", both}}}
+	g := Group{observed: []observedState{
+		{addr: both[0], memberID: "b", lastConf: stored},
+		{addr: both[1], memberID: "a", lastConf: stored},
+	}}
+
+	g.assignLocked(&Members{Conf: read})
+	if first, second := g.observed[0].memberID, g.observed[1].memberID; first != "b" || second != "a" {
+		t.Errorf("got the members %q and %q, want b and a", first, second)
+	}
+}

@@ -28,9 +28,9 @@ import (
 //
 // A Plain lock whose expiry exceeds the TTL takes two round trips. Unless [Lease.Context] or
 // [Lease.Done] is called, as it is by [Locker.Do], its lease survives an outage and may be left to expire.
-// All such leases of a Locker share ten renewals per second. One that gets none can still be extended or
-// unlocked until its expiry, but to allow for clock drift, it is lost if you call [Lease.Err] or take
-// its context after four fifths of d.
+// All such leases of a Locker share ten renewals per second, except while a node lacks their keys. One
+// that gets none can still be extended or unlocked until its expiry, but to allow for clock drift, it is
+// lost if you call [Lease.Err] or take its context after four fifths of d.
 func (l *Locker) WithExpiry(d time.Duration) *Locker {
 	s := l.settings
 	s.expiry = d

@@ -25,6 +25,9 @@ const (
 	// RenewalDue asks the caller to call Extend when its budget allows. It replaces the background renewal
 	// of a lease that does not depend on it; see [Attempt.ReliesOnExpiry].
 	RenewalDue
+	// KeyRestored means that a node lacked the key of a lease with an expiry, and has accepted it again. The
+	// node probably lacks other keys too; see restore.go.
+	KeyRestored
 )
 
 // Effect is an action that the caller must carry out.

@@ -17,7 +17,7 @@ import (
 
 // This file contains the simulations of long expiries in Plain mode. They combine a storm's faults with
 // long outages and late requests. expiry_call_test.go makes the calls, and expiry_check_test.go lists
-// and checks the guarantees.
+// and checks the guarantees. expiry_crowd_test.go adds leases that exhaust the budget for renewals.
 
 var expiries = kind{"Expiries", func(t *testing.T, seed uint64) *simulation {
 	r := rand.New(rand.NewPCG(seed, 0))
@@ -33,6 +33,9 @@ var expiries = kind{"Expiries", func(t *testing.T, seed uint64) *simulation {
 		w.processes[i].Store(w.launchSmall(i+1, ttl))
 	}
 	w.runExpiries(r)
+	if len(w.nodes) > 1 && !w.failed() {
+		w.runCrowd(w.random(102))
+	}
 	w.tally.simulated = w.now()
 	return w
 }}

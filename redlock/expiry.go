@@ -26,11 +26,10 @@ import (
 // use [Lease.Context]. In [Plain] mode, the key stays locked until the expiry, as with redsync, unless
 // [Lease.Unlock] is called before Close. After a crash, it can stay locked for up to one TTL longer.
 //
-// A Plain lock whose expiry exceeds the TTL takes two round trips. Unless [Lease.Context] or
-// [Lease.Done] is called, as it is by [Locker.Do], its lease survives an outage and may be left to expire.
-// All such leases of a Locker share ten renewals per second, except while a node lacks their keys. One
-// that gets none can still be extended or unlocked until its expiry, but to allow for clock drift, it is
-// lost if you call [Lease.Err] or take its context after four fifths of d.
+// Unless [Lease.Context] or [Lease.Done] is called, as it is by [Locker.Do], a Plain lease may be left to
+// expire. It can be extended or unlocked until its expiry, even after an outage; but see [Lease.Err]. If d
+// exceeds the TTL, locking takes two round trips, and all such leases of a Locker share ten renewals per
+// second, except while a node lacks their keys.
 func (l *Locker) WithExpiry(d time.Duration) *Locker {
 	s := l.settings
 	s.expiry = d

@@ -10,6 +10,10 @@ import (
 
 // This file explains why a lease was lost, in the log and in the errors of Unlock and Do.
 
+const whyUnanswered = "not renewed in time, because no majority of the nodes answered"
+
+var errNotRenewed = fmt.Errorf("%w: %s", ErrLost, whyUnanswered)
+
 // lostError returns an error that matches ErrLost, and states why the lease was lost.
 func (lease *Lease) lostError() error {
 	lease.attempt.mu.Lock()
@@ -35,7 +39,7 @@ func (a *attempt) whyLost() string {
 	case failed.blocksMajority(isRefusal):
 		return whyGone(failed.members, func(node int) protocol.Value { return failed.replies[node].Value })
 	case failed != nil:
-		return "not renewed in time, because no majority of the nodes answered"
+		return whyUnanswered
 	}
 	return "not renewed in time"
 }

@@ -20,12 +20,16 @@ import (
 // A sharding proxy passes on one shard's LOADING or READONLY, which looks just like the reply of a whole
 // server. The two need different treatment. A whole server must be marked as down, so that callers wait
 // quietly and the connection is replaced at a modest rate. So before such a reply counts as an outage, the
-// transport tries a no-op write on several random keys. If any succeeds, the node stays up.
+// transport tries a no-op write on several random keys. If any succeeds, the node stays up. A proxy may route
+// by prefix, so some of them begin with a key that was recently locked.
 
 const (
 	// shardSamples is the number of random keys. If one of two shards has failed, one check in a million
 	// misses the other.
 	shardSamples = 20
+	// recentKeys is how many of them can begin with a locked key. The rest stay under [schema.Prefix], in case
+	// all of those share a hash tag.
+	recentKeys = shardSamples / 2
 	// shardCheckLasts is how long a working shard is assumed to keep working.
 	shardCheckLasts = time.Second
 )
@@ -56,7 +60,11 @@ func (t *transport) findWorkingShard(batch []pending) bool {
 
 	samples := make([]*redis.Cmd, shardSamples)
 	for i := range samples {
-		samples[i] = t.pipe.Do(t.node.ctx, "set", randomMissingKey(), 0, "px", 1, "xx")
+		key := randomMissingKey()
+		if i < len(t.lockedKeys) {
+			key = t.lockedKeys[i] + ":" + key
+		}
+		samples[i] = t.pipe.Do(t.node.ctx, "set", key, 0, "px", 1, "xx")
 	}
 	_, _ = t.pipe.Exec(t.node.ctx)
 
@@ -68,6 +76,17 @@ func (t *transport) findWorkingShard(batch []pending) bool {
 	t.wait.answered = true
 	t.shardWorksUntil = clock.Now().Mono() + shardCheckLasts
 	return true
+}
+
+// rememberKey records that the node has granted key, for [transport.findWorkingShard].
+func (t *transport) rememberKey(key string) {
+	if slices.Contains(t.lockedKeys, key) {
+		return
+	}
+	if len(t.lockedKeys) == recentKeys {
+		t.lockedKeys = slices.Delete(t.lockedKeys, 0, 1)
+	}
+	t.lockedKeys = append(t.lockedKeys, key)
 }
 
 // pingRandomShard is like [Ping], whose fixed key could belong to a shard that stays down.

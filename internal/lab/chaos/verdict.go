@@ -13,6 +13,9 @@ import (
 // Summary states the verdict, which faults ran, and the longest outage.
 func (r *Report) Summary() string {
 	injected, missed := r.faultsText()
+	if r.Verdict.Outcome == history.Fail { // Only other verdicts could be mistaken to cover those faults.
+		missed = ""
+	}
 	return r.Conclusion + injected + missed + r.outageText()
 }
 

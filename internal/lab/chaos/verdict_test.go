@@ -4,6 +4,7 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
@@ -18,6 +19,34 @@ func TestOutagesAreMeasured(t *testing.T) {
 	}
 	if got := a.longestOutage(10); got != 3 || a.observed(1, 4) != refusing || a.observed(1, 2) != up {
 		t.Errorf("got a longest outage of %d in %+v", got, a)
+	}
+}
+
+// A gap begins at the end of the outage, not when the nodes respond again.
+func TestAwaitLocking(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := NewRun(Config{})
+		check := func(at time.Duration, err error) {
+			r.mu.Lock()
+			defer r.mu.Unlock()
+			r.measured.record(at, []string{"a"}, redlock.Health{Need: 1, Nodes: []redlock.NodeHealth{{Addr: "a", Err: err}}})
+		}
+		check(time.Hour, errors.New("in its restart wait"))
+		time.AfterFunc(time.Minute, func() { check(2*time.Hour, nil) })
+		if got := r.AwaitLocking(t.Context()).Sub(r.Start); got != 2*time.Hour {
+			t.Errorf("got %v, want the time of the check that succeeded", got)
+		}
+	})
+}
+
+// Only a custom fault that occurs once ignores the recovery after earlier ones.
+func TestWhichFaultsKeepGaps(t *testing.T) {
+	r := NewRun(Config{Faults: []testbed.Fault{mustParse("pause:holder@1s+1s"), mustParse("cut:holder@2s+1s/1m")}})
+	r.Faults = append(r.Faults, mustParse("kill:holder@3s")) // as a preset does
+	r.Bed = &testbed.Bed{}
+	plan, err := r.Plan(time.Minute)
+	if err != nil || plan[0].KeepsGap || !plan[1].KeepsGap || !plan[2].KeepsGap {
+		t.Errorf("got %+v, %v", plan, err)
 	}
 }
 

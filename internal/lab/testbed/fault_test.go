@@ -14,9 +14,11 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // A parsed fault formats back to its original text.
@@ -161,6 +163,52 @@ func TestInject(t *testing.T) {
 	}
 }
 
+// slowStarter is a node that takes 8 s to start, and then has a restart wait of 2 s.
+type slowStarter struct{ memoryNode }
+
+func (s slowStarter) start(ctx context.Context, data Data) error {
+	time.Sleep(8 * time.Second)
+	return s.memoryNode.start(ctx, data)
+}
+
+type waitingClient struct{ client }
+
+func (waitingClient) AwaitLocking(context.Context) time.Time {
+	time.Sleep(2 * time.Second)
+	return time.Now()
+}
+
+// The planned gap begins when locking resumes. Faults that were planned to overlap still do.
+func TestGapsFollowRecovery(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := &Bed{}
+		for i := range 2 {
+			node := memoryNode{memory.New(localAddr(i))}
+			testutil.Must(t, node.start(t.Context(), Forget))
+			b.nodes = append(b.nodes, newNode(i, i, login{}, node))
+		}
+		defer b.Close()
+		b.nodes[0].backend = slowStarter{b.nodes[0].backend.(memoryNode)}
+
+		plan, err := b.Plan(parse(t, "kill:#1@1s+5s/15s", "pause:#2@2s+1s/15s"), 30*time.Second, 1)
+		testutil.Must(t, err)
+		for n := range plan {
+			plan[n].KeepsGap = true
+		}
+
+		began := time.Now()
+		var starts []time.Duration
+		testutil.Must(t, b.Inject(t.Context(), plan, waitingClient{}, func(i Injection) {
+			if i.Active.IsZero() {
+				starts = append(starts, i.Started.Sub(began))
+			}
+		}))
+		if got, want := fmt.Sprint(starts), "[1s 2s 26s 27s]"; got != want {
+			t.Errorf("the faults began at %s, want %s", got, want)
+		}
+	})
+}
+
 // A link can be slow, drop all bytes or drop only replies, and then recovers fully.
 func TestLink(t *testing.T) {
 	c := start(t, Spec{Kind: Embedded, Nodes: 1, Proxied: true})
@@ -275,6 +323,7 @@ type client struct{ *Worker }
 
 func (c client) Find(context.Context, Fault) (Victim, string) { return c.Worker, c.Name }
 func (client) Ready(context.Context)                          {}
+func (client) AwaitLocking(context.Context) time.Time         { return time.Time{} }
 func (client) Change(context.Context, []int) error            { return nil }
 func (client) FailOver(context.Context) error                 { return nil }
 

@@ -24,6 +24,8 @@ type Injection struct {
 	Until time.Duration `json:"until"`
 	// Paced delays a node fault until all earlier faults are over and [Clients.Ready] has returned.
 	Paced bool `json:"-"`
+	// KeepsGap counts the planned time since each earlier node fault from when locking resumed after it.
+	KeepsGap bool `json:"-"`
 
 	Client string `json:"client,omitempty"` // the name of the process that was hit
 	Victim Victim `json:"-"`                // the process that the fault hit
@@ -49,6 +51,14 @@ func (i Injection) conflicts(with Injection) bool {
 	return i.Fault.Kind == Nodes || moves || slices.ContainsFunc(i.Nodes, shared)
 }
 
+// keepsGapAfter reports whether i counts its start from the recovery after an earlier injection. Faults that
+// are planned to overlap follow the same earlier ones, so they are postponed together. A change of the list
+// of nodes has no planned length, and later faults are meant to hit it.
+func (i Injection) keepsGapAfter(earlier Injection) bool {
+	disruptsNodes := len(earlier.Nodes) > 0 && earlier.Fault.Kind != Nodes
+	return i.KeepsGap && disruptsNodes && earlier.Until < i.From
+}
+
 // Clients are the processes that use the nodes.
 type Clients interface {
 	// Find returns a process that the fault can hit now, and its name. It returns nil if there is
@@ -56,6 +66,9 @@ type Clients interface {
 	Find(ctx context.Context, fault Fault) (v Victim, name string)
 	// Ready blocks until the next fault may hit nodes, or ctx is done.
 	Ready(ctx context.Context)
+	// AwaitLocking blocks until locking works, as far as the faults in effect allow, or ctx is done. It
+	// returns when the latest outage ended, or the zero time if none has.
+	AwaitLocking(ctx context.Context) time.Time
 	// Change sets the deployment's nodes, unless ctx is done first.
 	Change(ctx context.Context, nodes []int) error
 	// FailOver carries out a planned failover of the Sentinels' master.
@@ -84,19 +97,21 @@ var ErrNoVictim = errors.New("no suitable process was found")
 
 // Inject executes a plan and returns when all its faults are over. If ctx is canceled, it undoes the
 // active faults and starts no more. It calls notify, one call at a time, whenever an injection changes.
-// clients may be nil unless a fault hits a client, is paced, or is a Nodes or PlannedFailover fault. The
-// error joins those of the injections.
+// clients may be nil unless a fault hits a client, is paced, keeps a gap, or is a Nodes or PlannedFailover
+// fault. The error joins those of the injections.
 func (b *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, notify func(Injection)) error {
 	run := &injector{bed: b, plan: plan, clients: clients, notify: notify, began: time.Now()}
 	for range plan {
-		run.over = append(run.over, make(chan struct{}))
+		run.progress = append(run.progress, progress{over: make(chan struct{}), recovered: make(chan struct{})})
 	}
 
 	var all multierror.Group
 	for n := range plan {
 		all.Go(func() error {
-			defer close(run.over[n])
-			if err := run.play(ctx, n); err != nil {
+			err := run.play(ctx, n)
+			close(run.progress[n].over)
+			run.awaitRecovery(ctx, n)
+			if err != nil {
 				return fmt.Errorf("fault %s: %w", plan[n].Fault, err)
 			}
 			return nil
@@ -106,14 +121,21 @@ func (b *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, not
 }
 
 type injector struct {
-	bed     *Bed
-	plan    []Injection
-	over    []chan struct{} // closed when an injection is over
-	clients Clients
-	began   time.Time
+	bed      *Bed
+	plan     []Injection
+	progress []progress // one for each injection of the plan
+	clients  Clients
+	began    time.Time
 
 	mu     sync.Mutex // held while notify runs
 	notify func(Injection)
+}
+
+// progress is what later injections need to know about an earlier one.
+type progress struct {
+	over      chan struct{} // closed when the injection is over
+	recovered chan struct{} // closed after that, when resumed is final
+	resumed   time.Time     // when the fault had been undone and locking worked again
 }
 
 // play executes one injection, and reports each step.
@@ -153,6 +175,7 @@ func (r *injector) play(ctx context.Context, number int) (err error) {
 	if !i.Fault.instant() {
 		err = errors.Join(err, each(actions, undo))
 	}
+	r.progress[number].resumed = time.Now() // unless an outage outlasts it
 
 	// The nodes must have recovered before the next fault, if there is one.
 	if late := r.settle(ctx, i); ctx.Err() == nil {
@@ -168,9 +191,16 @@ func (r *injector) awaitTurn(ctx context.Context, number int) bool {
 		return false
 	}
 
+	for n, earlier := range r.plan[:number] {
+		if i.keepsGapAfter(earlier) {
+			<-r.progress[n].recovered
+			timing.Sleep(ctx, time.Until(r.progress[n].resumed.Add(i.From-earlier.Until)))
+		}
+	}
+
 	for n, earlier := range r.plan[:number] { // an earlier one may take longer than planned
 		if r.mustFollow(i, earlier) {
-			<-r.over[n]
+			<-r.progress[n].over
 		}
 	}
 	if i.Paced && len(i.Nodes) > 0 {
@@ -190,6 +220,20 @@ func (r *injector) mustFollow(i, earlier Injection) bool {
 	// Faults that were planned to run in sequence must not overlap just because one of them is late.
 	bothHitNodes := len(i.Nodes) > 0 && len(earlier.Nodes) > 0
 	return i.Paced && bothHitNodes && earlier.Until <= i.From
+}
+
+// awaitRecovery records when locking resumed after an injection, if a later one depends on that.
+func (r *injector) awaitRecovery(ctx context.Context, number int) {
+	p := &r.progress[number]
+	defer close(p.recovered)
+
+	follows := func(later Injection) bool { return later.keepsGapAfter(r.plan[number]) }
+	if !slices.ContainsFunc(r.plan[number+1:], follows) {
+		return
+	}
+	if outageEnded := r.clients.AwaitLocking(ctx); outageEnded.After(p.resumed) {
+		p.resumed = outageEnded
+	}
 }
 
 // settle waits until the shards that an injection affected have recovered.

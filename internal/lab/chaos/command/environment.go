@@ -84,6 +84,10 @@ func (c *run) connectionAdvice(connected bool) string {
 		return advice
 	}
 
+	if c.usedTestCache() {
+		return "go test printed a cached result instead of running the test, so pass -count=1."
+	}
+
 	flags := "--network host"
 	for _, variable := range c.redlockVariables() {
 		name, _, _ := strings.Cut(variable, "=")
@@ -93,8 +97,14 @@ func (c *run) connectionAdvice(connected bool) string {
 	if c.Nodes.Replicas() > 0 {
 		plain = "In Plain mode, unset $" + access.ReplicasVariable + ", which that mode rejects. "
 	}
-	return "It must connect to $REDLOCK_ADDRS, as redlock.DialEnv and redlock run do, and go test needs -count=1. " + plain +
+	return "It must connect to $REDLOCK_ADDRS, as redlock.DialEnv and redlock run do. " + plain +
 		"The nodes listen on 127.0.0.1, so start a container with: docker run --rm " + flags + " IMAGE."
+}
+
+func (c *run) usedTestCache() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.result.digest.cached && c.result.ExitCode == 0 // Failures are never cached.
 }
 
 // requirements states the settings that a client must have to lock on the nodes.

@@ -46,6 +46,22 @@ func TestFirstExampleOfTheREADME(t *testing.T) {
 	wantPrinted(t, program, output)
 }
 
+// make up initializes the nodes only once they respond. This stand-in for go fails to reach them at first.
+func TestMakeUpWaitsForItsPorts(t *testing.T) {
+	t.Parallel()
+	const script = `case "$*" in
+*--plain) [ -e "$0.late" ] && touch "$0.open" || { touch "$0.late"; exit 1; } ;;
+*--durable*) [ -e "$0.open" ] ;;
+esac`
+	fake := filepath.Join(t.TempDir(), "go")
+	if err := os.WriteFile(fake, []byte(script), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if out, err := exec.Command("make", "-C", "../..", "up", "GO=sh "+fake, "COMPOSE=true").CombinedOutput(); err != nil {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
 // With the README's line for Plain mode, the same program locks on a server that nobody has prepared.
 func TestPlainExampleOfTheREADME(t *testing.T) {
 	server := miniredis.RunT(t)

@@ -154,9 +154,8 @@ func (f *benchFlags) completeNodes(cmd *cobra.Command) (err error) {
 		return err
 	}
 
-	canBeDurable := len(cfg.Existing) == 0 && cfg.Nodes.Layout == testbed.Independent && cfg.Nodes.Kind != testbed.Embedded
-	if cfg.Durable && !canBeDurable {
-		return errors.New("--durable works only on independent docker or process nodes that bench starts")
+	if err := f.checkDurable(); err != nil {
+		return err
 	}
 
 	if len(cfg.Existing) == 0 {
@@ -165,6 +164,15 @@ func (f *benchFlags) completeNodes(cmd *cobra.Command) (err error) {
 		return errors.New("--ttl must not be longer than --max-ttl")
 	}
 	cfg.TTL = min(cfg.TTL, cfg.MaxTTL)
+	return nil
+}
+
+func (f *benchFlags) checkDurable() error {
+	nodes := f.cfg.Nodes
+	canBeDurable := len(f.cfg.Existing) == 0 && nodes.Layout == testbed.Independent && nodes.Kind != testbed.Embedded
+	if f.cfg.Durable && !canBeDurable {
+		return errors.New("--durable works only on independent docker or process nodes that bench starts")
+	}
 	return nil
 }
 
@@ -215,7 +223,14 @@ func (f *benchFlags) run(cmd *cobra.Command) error {
 		}
 	}
 
-	result, err := f.measure(cmd)
+	var result benchResult
+	err := withFallback(cmd, &f.cfg.Nodes, func() (err error) {
+		if err := f.checkDurable(); err != nil { // The fallback may be embedded nodes.
+			return err
+		}
+		result, err = f.measure(cmd)
+		return err
+	})
 	if err != nil {
 		return err
 	}

@@ -28,7 +28,9 @@ func (f chaosNodesFlag) Set(s string) error {
 		return fmt.Errorf("the number of nodes must be an odd number from 1 to 15, not %d", n)
 	}
 
-	*f.nodesFlag = nodesFlag{Nodes: 1, Variants: f.Variants}
+	f.Kind = ""
+	f.Layout = testbed.Independent
+	f.Nodes = 1
 	if hasKind {
 		return f.nodesFlag.Set(kind)
 	}

@@ -29,7 +29,7 @@ func newDemo() *cobra.Command {
 				return fmt.Errorf("the demo runs only on independent nodes: try redlock chaos %s", nodes.Layout)
 			}
 			chooseKind(cmd, &nodes)
-			return runDemo(cmd, nodes, asJSON)
+			return withFallback(cmd, &nodes, func() error { return runDemo(cmd, nodes, asJSON) })
 		},
 	}
 
@@ -94,6 +94,9 @@ var names = map[int]string{1: "ann", 2: "ben", 3: "cy ", 5: "dan"}
 
 func (s *story) begin() {
 	fmt.Fprintf(s.out, "Starting %d %s.\n", s.nodes.Nodes, s.nodes.Kind.Plural())
+}
+
+func (s *story) introduce() {
 	fmt.Fprintln(s.out, "Four clients run as separate processes. ann, ben and cy take turns locking the")
 	fmt.Fprintln(s.out, `key "orders/42", while dan holds a long-lived lock on "leader".`)
 }
@@ -109,6 +112,7 @@ func (s *story) line(at time.Duration, format string, args ...any) {
 func (s *story) event(e chaos.Event) {
 	if e.Attempt != nil && !s.up {
 		s.up = true
+		s.introduce()
 		s.title("All %d nodes are up.", s.nodes.Nodes)
 	}
 	switch {
@@ -116,6 +120,8 @@ func (s *story) event(e chaos.Event) {
 		s.fault(e)
 	case e.Attempt != nil:
 		s.attempt(e.At, e.Attempt)
+	case e.Hint:
+		fmt.Fprint(s.out, entry(" ", plain, e.Text))
 	}
 }
 

@@ -14,6 +14,7 @@ func TestStoryOfThreeNodes(t *testing.T) {
 	var out strings.Builder
 	s := &story{out: &out, nodes: testbed.Spec{Kind: testbed.Embedded, Nodes: 3}}
 	s.begin()
+	s.introduce()
 	for node := range 2 {
 		s.event(chaos.Event{Fault: &history.Fault{Name: "kill", Nodes: []int{node + 1}}})
 	}

@@ -2,14 +2,23 @@ package testbed
 
 import (
 	"crypto/sha256"
+	"encoding/base64"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
+	"time"
+
+	"github.com/ory/dockertest/v3/docker"
+
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // DOCKER_HOST wins over DOCKER_CONTEXT, which wins over the current context. None of the sockets
@@ -62,26 +71,122 @@ func TestRemoteEngineIsNotChosen(t *testing.T) {
 	}
 }
 
-// In a dev container, the engine's socket is local but its published ports are not. This fake engine
-// claims to run every container, and opens no port.
-func TestEngineWithoutLocalPorts(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits for a port for seconds")
+// fakeEngine claims to run every container, and opens no port.
+type fakeEngine struct {
+	log      string // of every container
+	exits    bool   // every container exits at once
+	rootless bool
+
+	mu       sync.Mutex // guards the fields below
+	hasImage bool
+	pulls    []string // the user of each pull
+	created  []docker.Config
+}
+
+// serve makes e the engine of a test, which must not be parallel.
+func (e *fakeEngine) serve(t *testing.T) {
+	server := httptest.NewServer(e)
+	t.Cleanup(server.Close)
+	t.Setenv("DOCKER_HOST", "tcp://"+server.Listener.Addr().String())
+	t.Setenv("QUORUMLOCK_REDIS_IMAGE", "images.test/redis:8")
+}
+
+func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+
+	is := func(suffix string) bool { return strings.HasSuffix(r.URL.Path, suffix) }
+	switch {
+	case is("/logs"):
+		const stdout = 1
+		w.Write(append([]byte{stdout, 0, 0, 0, 0, 0, 0, byte(len(e.log))}, e.log...))
+	case is("/containers/json"):
+		fmt.Fprint(w, "[]")
+	case is("/info") && e.rootless:
+		fmt.Fprint(w, `{"SecurityOptions": ["name=seccomp", "name=rootless"]}`)
+	case is("/redis:8/json") && !e.hasImage:
+		http.NotFound(w, r)
+	case is("/images/create"):
+		var login docker.AuthConfiguration
+		text, _ := base64.URLEncoding.DecodeString(r.Header.Get("X-Registry-Auth"))
+		_ = json.Unmarshal(text, &login)
+		e.pulls = append(e.pulls, login.Username)
+		e.hasImage = true
+		w.Header().Set("Content-Type", "application/json")
+		fmt.Fprint(w, `{"status": "Pull complete"}`)
+	case is("/containers/create"):
+		var config docker.Config
+		_ = json.NewDecoder(r.Body).Decode(&config)
+		e.created = append(e.created, config)
+		fallthrough
+	default:
+		fmt.Fprintf(w, `{"Id": "1", "ApiVersion": "1.41", "NetworkSettings": {}, "State": {"Running": %t}}`, !e.exits)
 	}
-	fake := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		const log, stdout = "Ready to accept connections\n", 1
-		switch {
-		case strings.HasSuffix(r.URL.Path, "/logs"):
-			w.Write(append([]byte{stdout, 0, 0, 0, 0, 0, 0, byte(len(log))}, log...))
-		case strings.HasSuffix(r.URL.Path, "/containers/json"):
-			fmt.Fprint(w, "[]")
-		default:
-			fmt.Fprint(w, `{"Id": "1", "ApiVersion": "1.41", "NetworkSettings": {}}`)
+}
+
+// In a dev container, the engine's socket is local but its published ports are not.
+func TestEngineWithoutLocalPorts(t *testing.T) {
+	(&fakeEngine{log: "Ready to accept connections\n"}).serve(t)
+	defer func(usual, optional time.Duration) { portPatience, optionalPortPatience = usual, optional }(portPatience, optionalPortPatience)
+	portPatience, optionalPortPatience = 0, 0
+
+	for _, optional := range []bool{false, true} {
+		_, err := Start(t.Context(), Spec{Kind: Docker, Nodes: 1, Optional: optional})
+		_, fallsBack := errors.AsType[*NoContainersError](err)
+		advises := strings.Contains(fmt.Sprint(err), "--nodes process")
+		if !errors.Is(err, errRemoteEngine) || !errors.Is(err, ErrMissing) || fallsBack != optional || advises == optional {
+			t.Errorf("optional %t: got %v", optional, err)
 		}
-	}))
-	defer fake.Close()
-	t.Setenv("DOCKER_HOST", strings.Replace(fake.URL, "http", "tcp", 1))
-	if _, err := Start(t.Context(), Spec{Kind: Docker, Nodes: 1}); !errors.Is(err, errRemoteEngine) {
+	}
+}
+
+// A container that exits is a failure, not a reason to skip a test, and the error quotes its log.
+func TestContainerExits(t *testing.T) {
+	(&fakeEngine{log: "Bad directive\nAborting\n", exits: true}).serve(t)
+	_, err := Start(t.Context(), Spec{Kind: Docker, Nodes: 1})
+	if !strings.Contains(fmt.Sprint(err), "Bad directive") || errors.Is(err, ErrMissing) {
 		t.Errorf("got %v", err)
+	}
+}
+
+// On a rootless engine, only a container's root can use the user's files.
+func TestRootlessEngine(t *testing.T) {
+	if !Sentinel.RunsInDocker() {
+		t.Skip("requires Linux")
+	}
+	engine := &fakeEngine{exits: true, rootless: true}
+	engine.serve(t)
+	_, err := Start(t.Context(), Spec{Kind: Docker, Layout: Sentinel})
+
+	engine.mu.Lock()
+	defer engine.mu.Unlock()
+	if len(engine.created) == 0 {
+		t.Fatal(err)
+	}
+	if c := engine.created[0]; c.User != "0:0" || !slices.Equal(c.Entrypoint, []string{""}) {
+		t.Errorf("got the user %q and the entrypoint %q", c.User, c.Entrypoint)
+	}
+}
+
+// All nodes share one pull, which uses the user's login and shows its progress, with or without the docker command.
+func TestPull(t *testing.T) {
+	dir := t.TempDir()
+	config := fmt.Sprintf(`{"auths": {"images.test": {"auth": %q}}}`, base64.StdEncoding.EncodeToString([]byte("dev:secret")))
+	testutil.Must(t, os.WriteFile(filepath.Join(dir, "config.json"), []byte(config), 0o600))
+	t.Setenv("DOCKER_CONFIG", dir)
+	t.Setenv("HOME", dir)
+
+	for _, path := range []string{os.Getenv("PATH"), ""} {
+		t.Setenv("PATH", path)
+		engine := &fakeEngine{exits: true}
+		engine.serve(t)
+
+		var log strings.Builder
+		_, err := Start(t.Context(), Spec{Kind: Docker, Nodes: 3, Progress: func(format string, args ...any) { fmt.Fprintf(&log, format, args...) }})
+		engine.mu.Lock()
+		if !slices.Equal(engine.pulls, []string{"dev"}) || !strings.Contains(log.String(), "Pull complete") {
+			t.Errorf("PATH=%s: got pulls by %q, the progress %q, and %v", path, engine.pulls, &log, err)
+		}
+		engine.mu.Unlock()
 	}
 }

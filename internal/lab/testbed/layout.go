@@ -126,11 +126,14 @@ func (b *Bed) startLayout(ctx context.Context, spec Spec, newBackend newBackend)
 	if spec.Layout == Cluster {
 		start = build.cluster
 	}
-	b.shards, err = start(ctx)
+	err = whileChecking(ctx, b.CheckContainers, func(ctx context.Context) (err error) {
+		b.shards, err = start(ctx)
+		if err != nil {
+			return err
+		}
+		return b.Settle(ctx)
+	})
 	if err != nil {
-		return err
-	}
-	if err := b.Settle(ctx); err != nil {
 		return err
 	}
 

@@ -59,6 +59,18 @@ type Spec struct {
 	// Args are extra arguments for redis-server. They override the manual's files, and the arguments
 	// that make independent masters sync every write to disk. Embedded nodes and Sentinels ignore them.
 	Args []string
+
+	// Optional means that nobody asked for this Kind. If containers then fail to start, Start returns a
+	// [NoContainersError], and the caller should use the [Fallback].
+	Optional bool
+	// Progress, if not nil, is told about slow steps, such as pulling an image.
+	Progress func(format string, args ...any)
+}
+
+func (s Spec) logf(format string, args ...any) {
+	if s.Progress != nil {
+		s.Progress(format, args...)
+	}
 }
 
 // forFaults returns the spec extended with whatever its faults need.
@@ -108,6 +120,9 @@ type Bed struct {
 	dir     string    // directory for Docker and Process nodes
 	lock    int       // a file descriptor whose lock protects dir from Clean
 
+	mu         sync.Mutex   // guards containers
+	containers []*container // all that the bed has created
+
 	closing sync.Once
 	closed  error
 }
@@ -128,20 +143,28 @@ func Start(ctx context.Context, spec Spec) (*Bed, error) {
 	}
 
 	b := &Bed{spec: spec}
+	err := b.start(ctx, spec)
+	if err == nil {
+		return b, nil
+	}
+	if spec.Kind == Docker && ctx.Err() == nil {
+		err = spec.explainDocker(err)
+	}
+	return nil, errors.Join(err, b.Close())
+}
+
+func (b *Bed) start(ctx context.Context, spec Spec) error {
 	newBackend, err := b.prepare(ctx, spec)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("start %s nodes: %w", spec.Kind, err), b.Close())
+		return fmt.Errorf("start %s nodes: %w", spec.Kind, err)
 	}
-
 	if spec.Layout == Independent {
-		err = b.startIndependent(ctx, spec, newBackend)
-	} else if err = b.startLayout(ctx, spec, newBackend); err != nil {
-		err = fmt.Errorf("start %s:%s: %w", spec.Kind, spec.Layout, err)
+		return b.startIndependent(ctx, spec, newBackend)
 	}
-	if err != nil {
-		return nil, errors.Join(err, b.Close())
+	if err := b.startLayout(ctx, spec, newBackend); err != nil {
+		return fmt.Errorf("start %s:%s: %w", spec.Kind, spec.Layout, err)
 	}
-	return b, nil
+	return nil
 }
 
 func (b *Bed) startIndependent(ctx context.Context, spec Spec, newBackend newBackend) error {
@@ -181,7 +204,7 @@ func (b *Bed) prepare(ctx context.Context, spec Spec) (_ newBackend, err error) 
 		return nil, err
 	}
 	if spec.Kind == Docker {
-		return containers(ctx, spec, b.dir)
+		return b.prepareContainers(ctx, spec)
 	}
 	return processes(ctx, spec, b.dir)
 }

@@ -3,6 +3,7 @@ package testbed
 import (
 	"context"
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/timing"
@@ -28,6 +29,30 @@ func poll(ctx context.Context, limit time.Duration, done func() bool) error {
 		}
 	}
 	return nil
+}
+
+// whileChecking calls do, and calls check periodically until do returns. If check fails, it cancels do, and
+// returns check's error.
+func whileChecking(ctx context.Context, check, do func(context.Context) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	var problem error
+	var checker sync.WaitGroup
+	checker.Go(func() {
+		for problem == nil && timing.Sleep(ctx, 250*time.Millisecond) {
+			problem = check(ctx)
+		}
+		cancel()
+	})
+
+	err := do(ctx)
+	cancel()
+	checker.Wait()
+	if err != nil && problem != nil {
+		return problem
+	}
+	return err
 }
 
 // detached returns a context for cleaning up after ctx is done.

@@ -73,9 +73,9 @@ func TestRemoteEngineIsNotChosen(t *testing.T) {
 
 // fakeEngine claims to run every container, and opens no port.
 type fakeEngine struct {
-	log      string // of every container
-	exits    bool   // every container exits at once
-	rootless bool
+	log   string // of every container
+	exits bool   // every container exits at once
+	info  string // the reply to /info
 
 	mu       sync.Mutex // guards the fields below
 	hasImage bool
@@ -102,8 +102,10 @@ func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.Write(append([]byte{stdout, 0, 0, 0, 0, 0, 0, byte(len(e.log))}, e.log...))
 	case is("/containers/json"):
 		fmt.Fprint(w, "[]")
-	case is("/info") && e.rootless:
-		fmt.Fprint(w, `{"SecurityOptions": ["name=seccomp", "name=rootless"]}`)
+	case is("/info"):
+		fmt.Fprint(w, e.info)
+	case is("/kill") && e.exits:
+		http.Error(w, "container state improper", http.StatusInternalServerError)
 	case is("/redis:8/json") && !e.hasImage:
 		http.NotFound(w, r)
 	case is("/images/create"):
@@ -144,7 +146,7 @@ func TestEngineWithoutLocalPorts(t *testing.T) {
 func TestContainerExits(t *testing.T) {
 	(&fakeEngine{log: "Bad directive\nAborting\n", exits: true}).serve(t)
 	_, err := Start(t.Context(), Spec{Kind: Docker, Nodes: 1})
-	if !strings.Contains(fmt.Sprint(err), "Bad directive") || errors.Is(err, ErrMissing) {
+	if !strings.Contains(fmt.Sprint(err), "Bad directive") || strings.Contains(fmt.Sprint(err), "improper") || errors.Is(err, ErrMissing) {
 		t.Errorf("got %v", err)
 	}
 }
@@ -154,17 +156,17 @@ func TestRootlessEngine(t *testing.T) {
 	if !Sentinel.RunsInDocker() {
 		t.Skip("requires Linux")
 	}
-	engine := &fakeEngine{exits: true, rootless: true}
-	engine.serve(t)
-	_, err := Start(t.Context(), Spec{Kind: Docker, Layout: Sentinel})
+	for _, info := range []string{`{"SecurityOptions": ["name=seccomp", "name=rootless"]}`, `{"Rootless": true}`} {
+		engine := &fakeEngine{exits: true, info: info}
+		engine.serve(t)
+		_, err := Start(t.Context(), Spec{Kind: Docker, Layout: Sentinel})
 
-	engine.mu.Lock()
-	defer engine.mu.Unlock()
-	if len(engine.created) == 0 {
-		t.Fatal(err)
-	}
-	if c := engine.created[0]; c.User != "0:0" || !slices.Equal(c.Entrypoint, []string{""}) {
-		t.Errorf("got the user %q and the entrypoint %q", c.User, c.Entrypoint)
+		engine.mu.Lock()
+		isRoot := func(c docker.Config) bool { return c.User == "0:0" && slices.Equal(c.Entrypoint, []string{""}) }
+		if !slices.ContainsFunc(engine.created, isRoot) {
+			t.Errorf("%s: got %+v and %v, want root without an entrypoint", info, engine.created, err)
+		}
+		engine.mu.Unlock()
 	}
 }
 

@@ -30,6 +30,31 @@ func TestCheckStartsTheFirstWait(t *testing.T) {
 	wantErr(t, err, nil)
 }
 
+// Like redsync, the guide's configuration rides out a stall of a second, even on the first call.
+func TestStartingConfiguration(t *testing.T) {
+	t.Parallel()
+	wantGuidesCode(t, 0)
+	synctest.Test(t, func(t *testing.T) {
+		cfg := redlock.Config{Mode: redlock.Plain, NodeTimeout: 2 * time.Second, MaxWait: 5 * time.Second}
+		nodes := redlocktest.Start(t, 3)
+		locker := nodes.Locker(cfg)
+		stall := func() {
+			nodes.Hang()
+			time.AfterFunc(time.Second, func() { nodes.Heal() })
+		}
+
+		for _, d := range []time.Duration{5 * time.Second, 8 * time.Second, time.Hour} {
+			stall()
+			lease, err := locker.WithExpiry(d).TryLock(t.Context(), "k")
+			wantErr(t, err, nil)
+			stall()
+			wantErr(t, lease.ExtendFor(t.Context(), d), nil)
+			stall()
+			unlock(t, lease)
+		}
+	})
+}
+
 // An expiry frees a lock that its holder has forgotten, and Redis keeps the key for as long as it says.
 func TestTranslatedExpiry(t *testing.T) {
 	t.Parallel()
@@ -97,13 +122,16 @@ func TestQuickRetries(t *testing.T) {
 	)
 	retry := func(ctx context.Context, locker *redlock.Locker) (*redlock.Lease, error) {
 		lease, err := locker.WithExpiry(d).TryLock(ctx, key)
-		for try := 1; try < n && err != nil; try++ {
-			time.Sleep(delay)
+		for try := 1; try < n && err != nil && ctx.Err() == nil; try++ {
+			select {
+			case <-time.After(delay):
+			case <-ctx.Done(): // TryLock reports the error.
+			}
 			lease, err = locker.WithExpiry(d).TryLock(ctx, key)
 		}
 		return lease, err
 	}
-	wantGuidesCode(t, 0)
+	wantGuidesCode(t, 1)
 
 	for _, mode := range []redlock.Mode{redlock.Plain, redlock.Fenced} {
 		synctest.Test(t, func(t *testing.T) {
@@ -116,6 +144,15 @@ func TestQuickRetries(t *testing.T) {
 			wantErr(t, err, nil)
 			_, err = retry(t.Context(), rival)
 			wantErr(t, err, redlock.ErrHeld)
+
+			ctx, cancel := context.WithCancel(t.Context())
+			cancel()
+			began := time.Now()
+			_, err = retry(ctx, rival)
+			wantErr(t, err, context.Canceled)
+			if took := time.Since(began); took >= delay {
+				t.Errorf("with a canceled context, the loop took %v", took)
+			}
 
 			_, err = locker.WithMaxWait((n-1)*delay).Lock(t.Context(), "free")
 			wantErr(t, err, context.DeadlineExceeded)
@@ -147,7 +184,7 @@ func TestFailEarly(t *testing.T) {
 		_ = lease.Unlock(ctx)
 		return err
 	}
-	wantGuidesCode(t, 1)
+	wantGuidesCode(t, 2)
 	wantErr(t, obtain(), nil)
 	wantErr(t, nodes.Nodes()[0].Kill(ctx), nil)
 	wantErr(t, obtain(), redlock.ErrNoQuorum)

@@ -12,7 +12,6 @@ import (
 
 // checkPlain returns an error unless the node executes the commands of Plain mode. It then reads the
 // node's info for the warnings in h. That needs more than locking does, so the server may refuse it.
-// Finally, it checks that the address is not that of one shard in a cluster.
 func (p *adapter) checkPlain(ctx context.Context, h *Health) error {
 	began := time.Now()
 	warning, err := p.node.CheckPlain(ctx)
@@ -24,9 +23,11 @@ func (p *adapter) checkPlain(ctx context.Context, h *Health) error {
 
 	ctx, cancel := context.WithTimeout(ctx, p.group.cfg.Timeout)
 	defer cancel()
-	_ = p.measure(ctx, h, false)
-	if err := p.node.CheckSlots(ctx); err != nil {
-		return err
+	if p.measure(ctx, h, false) != nil {
+		// A cluster's server always refuses, because the info's keys are in different slots.
+		if err := p.node.CheckSlots(ctx); err != nil {
+			return err
+		}
 	}
 
 	h.Warnings = h.Info.plainWarnings()

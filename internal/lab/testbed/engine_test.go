@@ -1,11 +1,13 @@
 package testbed
 
 import (
+	"context"
 	"crypto/sha256"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -16,9 +18,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/ory/dockertest/v3"
 	"github.com/ory/dockertest/v3/docker"
 
 	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
 // DOCKER_HOST wins over DOCKER_CONTEXT, which wins over the current context. None of the sockets
@@ -139,6 +143,25 @@ func TestEngineWithoutLocalPorts(t *testing.T) {
 		if !errors.Is(err, errRemoteEngine) || !errors.Is(err, ErrMissing) || fallsBack != optional || advises == optional {
 			t.Errorf("optional %t: got %v", optional, err)
 		}
+	}
+}
+
+// A VM's forwarder may accept connections long before it relays them, which is no reason to fall back early.
+func TestEngineWithSlowForwarder(t *testing.T) {
+	(&fakeEngine{log: "Ready to accept connections\n"}).serve(t)
+	pool, err := engine(t.Context())
+	testutil.Must(t, err)
+	forwarder, err := net.Listen("tcp", "127.0.0.1:0")
+	testutil.Must(t, err)
+	defer forwarder.Close()
+
+	c := &container{pool: pool, id: "1", run: &dockertest.RunOptions{}, port: forwarder.Addr().(*net.TCPAddr).Port, patience: 0}
+	respondLate := func(ctx context.Context) error {
+		timing.Sleep(ctx, 700*time.Millisecond) // two checks
+		return ctx.Err()
+	}
+	if err := c.awaitAnswer(t.Context(), respondLate); err != nil {
+		t.Error(err)
 	}
 }
 

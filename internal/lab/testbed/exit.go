@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"strings"
 	"syscall"
@@ -13,10 +14,11 @@ import (
 // This file explains why a container does not respond: it has exited, or its port is out of reach.
 
 // These are how long a new server may listen before its port must respond here. Colima and Docker Desktop
-// forward ports from a VM, which takes seconds. Giving up early costs little if there is a fallback.
+// forward ports from a VM, which takes seconds. Giving up early on a port that is still closed costs little
+// if there is a fallback.
 var (
 	portPatience         = 15 * time.Second
-	optionalPortPatience = 5 * time.Second
+	optionalPortPatience = 6 * time.Second
 )
 
 // awaitAnswer calls wait, which blocks until the server responds, and interrupts it once that is hopeless.
@@ -30,7 +32,7 @@ func (c *container) awaitAnswer(ctx context.Context, wait func(context.Context) 
 			if log, _ := c.log(ctx); isListening(log) {
 				listening = time.Now()
 			}
-		} else if time.Since(listening) > c.patience {
+		} else if c.isOutOfReach(time.Since(listening)) {
 			return errRemoteEngine
 		}
 		return nil
@@ -42,6 +44,19 @@ func (c *container) awaitAnswer(ctx context.Context, wait func(context.Context) 
 	c.wasReached = true
 	c.up.Store(true)
 	return nil
+}
+
+// isOutOfReach reports whether to give up on a server that has listened for this long without responding.
+func (c *container) isOutOfReach(waited time.Duration) bool {
+	if waited <= c.patience {
+		return false
+	}
+	conn, err := net.DialTimeout("tcp", localAddr(c.port), time.Second)
+	if err != nil {
+		return true
+	}
+	_ = conn.Close()
+	return waited > portPatience // A forwarder may accept connections before it can relay them.
 }
 
 // CheckContainers returns an error that quotes the log of a container that has exited by itself, if any.

@@ -11,7 +11,8 @@ import (
 
 // This file probes a node until it works again.
 
-// A probe tests a node that is down, is not granting locks, or has unacknowledged releases.
+// A probe tests a node that is down, is not granting locks, has unacknowledged releases, or has a step to take in
+// a takeover.
 //
 // The backoff between probes doubles from minBackoff to maxBackoff. While a holder is waiting for
 // the node, it is capped at maxAwaitedBackoff, so that Unlock detects the end of a 1.5 s outage
@@ -24,8 +25,8 @@ const (
 
 // scheduleProbe ensures that probeAt is set if, and only if, the node needs a probe.
 func (s *sender) scheduleProbe(state queueState) {
-	awaitsGranting := s.notGranting != nil && !state.closed
-	if !state.needsProbe && !awaitsGranting {
+	awaitsInfo := (s.notGranting != nil || s.node.VotingStatus().HasStep()) && !state.closed
+	if !state.needsProbe && !awaitsInfo {
 		s.probeBackoff = 0
 		s.probeAt = time.Time{}
 		return
@@ -59,7 +60,7 @@ const maxRestartWaitPause = 4 * time.Second
 // operator can end it early. That usually happens soon or not at all, so the delay grows with the
 // elapsed time.
 func (s *sender) restartWaitPause(state queueState) time.Duration {
-	if state.needsProbe || s.notGranting.RetryAfter == 0 {
+	if state.needsProbe || s.notGranting == nil || s.notGranting.RetryAfter == 0 {
 		return 0
 	}
 

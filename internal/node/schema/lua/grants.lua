@@ -9,7 +9,7 @@ local found = redis.call('MGET', unpack(KEYS)) -- indexed like KEYS
 local any_waiting, tombstones = found[3], found[4]
 local fences, owners = {}, {} -- what this invocation changes: by field, and by key
 local counter_writes, key_writes = {}, {} -- the same, as arguments of HSET and of SET
-local reply, as_proposed = {now}, true
+local reply, as_proposed = {header}, true
 cached_clock, cached_meta = now, meta -- saves queue.lua from reading them again
 local undone = {} -- the owners whose undo has arrived before their grant (R4)
 if tombstones then
@@ -200,4 +200,4 @@ for _, write in ipairs(key_writes) do
     as_proposed = false
   end
 end
-return as_proposed and {now} or reply
+return as_proposed and {header} or reply

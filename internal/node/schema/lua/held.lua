@@ -1,10 +1,10 @@
 -- held: renews held locks, writes back their fencing tokens, and replaces their owners. Requires
--- readers.lua.
+-- guard.lua and readers.lua.
 --
 -- KEYS   1    quorumlock:meta
 --        2    quorumlock:fences
 --        3-   the keys of all commands, in order
--- ARGV   1    the meta value that the client last read, or '' to accept any
+-- ARGV   1    the client's guard (see guard.lua), or '' to accept any
 --        2    the deadline for a detach (R4), in µs on this node's clock
 --        3-   the hash field of each key's counter: ARGV[i] belongs to KEYS[i]
 --        then five per command: its name, its number of keys, their owner, and two operands:
@@ -16,7 +16,7 @@
 --          read        0, ''               change nothing; the client only needs the clock
 --
 -- Returns just 'meta' if the node's meta value differs. Otherwise it returns this node's clock in
--- µs, followed by one reply per command:
+-- µs, or a header that includes it (see guard.lua), followed by one reply per command:
 --   1       the command was executed
 --   0       a key does not have this owner
 --   VALUE   for extend and detach, instead of 0: that key's value, or '' if it is missing
@@ -32,11 +32,12 @@
 --   R7  A renewal affects only keys that are still held, and never creates one.
 --   R10 A node serves only clients that have the same configuration.
 --   R11 Readers may share a token, so their write-backs succeed even if a counter is larger.
-local expected_meta, detach_deadline = ARGV[1], ARGV[2]
+local guard, detach_deadline = ARGV[1], ARGV[2]
 local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
-local found = redis.call('MGET', unpack(KEYS))
-if expected_meta ~= '' and expected_meta ~= found[1] then
+local found = redis.call('MGET', KEYS[1], servers_key, unpack(KEYS, 3)) -- from 3 on, indexed like KEYS
+local header = guard == '' and now or reply_header(guard, found[1], found[2], now)
+if not header then
   return {'meta'}
 end
 
@@ -45,7 +46,7 @@ local function keep_at_least(key, ms)
   redis.call('PEXPIRE', key, string.format('%.0f', math.max(redis.call('PTTL', key), ms)))
 end
 
-local reply, first = {now}, 3
+local reply, first = {header}, 3
 for arg = #KEYS + 1, #ARGV, 5 do
   local command, last, owner = ARGV[arg], first + ARGV[arg + 1] - 1, ARGV[arg + 2]
   local operand, second_operand = ARGV[arg + 3], ARGV[arg + 4]

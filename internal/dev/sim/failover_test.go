@@ -37,6 +37,9 @@ func (w *simulation) serversOf(n *memory.Node) []*memory.Node {
 	if g := w.groups[n]; g != nil {
 		return g.Servers
 	}
+	if h := w.hostNames[n]; h != nil {
+		return h.servers
+	}
 	return []*memory.Node{n}
 }
 
@@ -52,6 +55,9 @@ func (w *simulation) servers() (all []*memory.Node) {
 func (w *simulation) master(n *memory.Node) *memory.Node {
 	if g := w.groups[n]; g != nil {
 		return g.Addressed()
+	}
+	if h := w.hostNames[n]; h != nil {
+		return h.target.Load()
 	}
 	return n
 }

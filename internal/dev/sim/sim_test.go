@@ -87,8 +87,8 @@ func TestSim(t *testing.T) {
 		storms.check(t, s, &total)
 	}
 	took := time.Since(began)
-	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d readers beside others, %d new owners by Spread, %d refusals, %d lost leases, %d faults, %d promotions, %d leases ended by force, %d changes of the nodes, %d promises broken; history %s",
-		*seeds, *seed, total.simulated.Hours(), took.Round(time.Second/10), total.locks, total.readers, total.moved, total.refusals, total.lost, total.faults, total.promotions, total.forced, total.changes, len(total.problems), total.digest)
+	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d readers beside others, %d new owners by Spread, %d refusals, %d lost leases, %d faults, %d promotions, %d repointed addresses, %d leases ended by force, %d changes of the nodes, %d promises broken; history %s",
+		*seeds, *seed, total.simulated.Hours(), took.Round(time.Second/10), total.locks, total.readers, total.moved, total.refusals, total.lost, total.faults, total.promotions, total.repointed, total.forced, total.changes, len(total.problems), total.digest)
 	total.checkEarlyWrites(t)
 	for what, n := range map[string]int{"locks": total.locks, "refusals": total.refusals, "lost leases": total.lost, "faults": total.faults, "forced": total.forced, "changes": total.changes, "tickets that worked after a failure": total.retried} {
 		if n == 0 && *seeds > 3 && !t.Failed() {
@@ -132,6 +132,7 @@ type tally struct {
 	twice                                                           int // tickets that were delivered to two workers
 	doubts                                                          int // tickets that failed because a repair found them in doubt
 	promotions                                                      int // replica promotions
+	repointed                                                       int // times that an address was made to lead to another server
 	earlyFenced, earlyPlain                                         earlyTally
 	problems                                                        []string
 	digest                                                          string // hash of the histories of all simulations in the tally
@@ -145,6 +146,7 @@ func (t *tally) add(o *tally) {
 	t.faults += o.faults
 	t.late += o.late
 	t.promotions += o.promotions
+	t.repointed += o.repointed
 	t.twice += o.twice
 	t.doubts += o.doubts
 	t.terms += o.terms

@@ -66,6 +66,9 @@ type simulation struct {
 	replicas int                     // replicas per node, and the Replicas setting
 	groups   map[*memory.Node]*group // by node; empty without replicas
 
+	hostNames map[*memory.Node]*hostName     // by node; empty unless addresses lead to other servers
+	exchanged atomic.Pointer[[]*memory.Node] // two nodes whose addresses lead to each other's servers, or nil
+
 	writes      writes
 	early       earlyWrites
 	expiryCalls sync.Map // *expiryCall by key
@@ -113,6 +116,9 @@ func newSimulation(t *testing.T, seed uint64) *simulation {
 		}
 	}
 	w.given = w.nodes[:members]
+	if w.replicas == 0 && seed%4 == 3 { // These seeds lose data, which is what a new server amounts to.
+		w.addSpares()
+	}
 	w.listTTL = w.maxTTL
 	w.history.Nodes, w.history.Plain = len(w.nodes), w.plain
 	if !w.plain {
@@ -230,7 +236,7 @@ func (p *process) options() (to []*redis.Options) {
 				if link == p.wrong.Load() && addr == p.nameOf(n) {
 					n = other
 				}
-				n = p.reached(n)
+				n = p.resolve(n)
 				if late := p.late.Load(); late != nil {
 					return late.dial(ctx, n, link)
 				}
@@ -347,6 +353,12 @@ func (w *simulation) storm(number uint64) {
 		if g := w.groups[n]; g != nil {
 			faulty.Go(func() { w.disturbGroup(faults, w.random(number+uint64(i)+600), g) })
 		}
+		if h := w.hostNames[n]; h != nil {
+			faulty.Go(func() { w.disturbName(faults, w.random(number+uint64(i)+800), h) })
+		}
+	}
+	if w.exchanges() {
+		faulty.Go(func() { w.exchangeAddresses(faults, w.random(number+900)) })
 	}
 	for i, n := range w.servers() {
 		if r.IntN(2) == 0 { // no lock is held
@@ -387,6 +399,9 @@ func (w *simulation) storm(number uint64) {
 		w.endChange(r)
 		defer w.stopOthers()()
 	}
+	if w.hostNames != nil {
+		w.awaitSettledAddresses(w.random(number + 901))
+	}
 	endUpheaval()
 	// Wait for restarted nodes to finish their restart wait.
 	time.Sleep(time.Duration((1+2*drift)*float64(w.maxTTL)) + time.Second + settled)
@@ -401,10 +416,10 @@ func (w *simulation) storm(number uint64) {
 }
 
 // beginUpheaval records an obstacle for the faults that can remove a key from any node at any moment:
-// forced unlocks, failovers, membership changes, and addresses that point to the wrong node. All
+// forced unlocks, failovers, membership changes, and addresses that point to the wrong server. All
 // other faults record their own obstacles.
 func (w *simulation) beginUpheaval() (end func()) {
-	if !w.forces && !w.moves && !w.misled && w.replicas == 0 {
+	if !w.forces && !w.moves && !w.misled && w.replicas == 0 && w.hostNames == nil {
 		return func() {}
 	}
 	return w.obstruct(history.Obstacle{Kind: history.Forgetful})

@@ -18,7 +18,7 @@ func inExpiries() (again []mutant) {
 var longKeyMutants = []mutant{
 	{"long key: every renewal carries the whole expiry", "redlock TestCrashedHoldersKeyEndsAtItsExpiry", "internal/protocol/expiry.go",
 		"if a.State.wasHeld() {", "if a.State.wasHeld() && !MUTANT {"},
-	{"long key: a grant carries the expiry", "redlock TestFailedTryLockLeavesNoExpiry", "redlock/requests.go",
+	{"long key: a grant carries the expiry", "redlock TestFailedTryLockLeavesNoExpiry", "redlock/attempt_requests.go",
 		"\treturn a.owner.Grant(a.machine.TTL,", "\tttl := a.machine.TTL\n\tif MUTANT {\n\t\tttl = a.machine.KeyTTL(clock.Now())\n\t}\n\treturn a.owner.Grant(ttl,"},
 	{"long key: a renewal shortens the key", "redlock TestRetransmittedRenewalKeepsTheExpiry", plainLua + "renew.lua",
 		"ARGV[3] or left < tonumber(ARGV[2])", "true"},

@@ -9,7 +9,7 @@ import (
 )
 
 // This file limits the renewals of leases that stay valid without them; see
-// [protocol.Attempt.ReliesOnExpiry]. A program may leave 100,000 such locks to expire. sweep.go renews
+// [protocol.Attempt.ReliesOnExpiry]. A program may leave 100,000 such locks to expire. lease_sweep.go renews
 // them sooner if a node lacks their keys.
 
 // budgetPerSecond is how many renewals per second all such leases of a Locker share. With the default

@@ -39,7 +39,7 @@ var earlyMutants = []mutant{
 		"grantWasResent.Store(true)", "grantWasResent.Store(!MUTANT)"},
 	{"early: a lost Plain grant is undone only once", "internal/node TestEarlyGrantOutlivesItsConnection", earlyReply,
 		"inDoubt.Store(true)", "inDoubt.Store(!MUTANT)"},
-	{"early: a queued grant is resent after a Detach", "internal/node TestEarlyGrantIsNotResentAfterADetach", "internal/node/pending.go",
+	{"early: a queued grant is resent after a Detach", "internal/node TestEarlyGrantIsNotResentAfterADetach", "internal/node/request_pending.go",
 		"(mayArriveTwice && p.isObsolete())", "(mayArriveTwice && p.isObsolete() && !MUTANT)"},
 	{"early: a grant in its batch is resent after a Detach", "internal/node TestEarlyGrantIsNotResentToASuccessor", earlyReply,
 		"p.answered = p.isObsolete()", "p.answered = p.isObsolete() && !MUTANT"},

@@ -25,7 +25,7 @@ type Owner struct {
 	detached  atomic.Bool   // a Detach was requested, so grants must not be resent
 	openRound atomic.Uint32 // the requests of earlier rounds are no longer urgent
 
-	// pending.go compares these two flags with similar ones.
+	// request_pending.go compares these two flags with similar ones.
 	grantWasResent atomic.Bool // a grant was resent on a new connection, and the first copy may still arrive
 	inDoubt        atomic.Bool // a grant in Plain mode got no reply, and may still arrive
 

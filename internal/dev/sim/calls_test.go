@@ -19,9 +19,9 @@ import (
 
 // This file contains the simulations that test the library from the caller's point of view. Each
 // simulation is a series of episodes. In an episode, one process makes a call, the faults in
-// trouble_test.go are injected around the time its work finishes, and the result is compared with
+// calls_faults_test.go are injected around the time its work finishes, and the result is compared with
 // what the nodes store and what another process can do afterwards. The ticket episodes are in
-// calls_tickets_test.go, and the memory episodes are in idle_test.go.
+// calls_tickets_test.go, and the memory episodes are in calls_idle_test.go.
 
 var calls = kind{"Calls", func(t *testing.T, seed uint64) *simulation {
 	r := rand.New(rand.NewPCG(seed, 0))

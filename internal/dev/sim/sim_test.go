@@ -5,10 +5,8 @@
 // With make sim, the seed also determines goroutine scheduling, so failures are reproducible; see
 // package replay. With plain go test, a rare failure may take a few runs to reproduce.
 //
-// procedure_test.go contains the operator's procedures. longkey_test.go exercises tickets and
-// finished jobs, and ledger_test.go tracks their guarantees. calls_test.go checks how long calls
-// block and that their results are accurate. expiry_test.go covers long expiries in Plain mode, and
-// overlap_test.go covers early writes.
+// Each file begins with the name of the test that owns it: sim, holders, calls, expiries, races, procedures,
+// failovers or mutants. The harness files contain what several of them share.
 package sim
 
 import (

@@ -11,8 +11,8 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file contains the code shared by the small simulations: services (service_test.go) and races
-// (race_test.go). A storm injects all kinds of faults at once, so it excuses most lost leases and
+// This file contains the code shared by the small simulations: services (holders_test.go) and races
+// (races_test.go). A storm injects all kinds of faults at once, so it excuses most lost leases and
 // rarely lines up three events within milliseconds. A small simulation injects few faults, and
 // targets one of these two blind spots.
 

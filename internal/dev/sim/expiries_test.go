@@ -16,8 +16,8 @@ import (
 )
 
 // This file contains the simulations of long expiries in Plain mode. They combine a storm's faults with
-// long outages and late requests. expiry_call_test.go makes the calls, and expiry_check_test.go lists
-// and checks the guarantees. expiry_crowd_test.go adds leases that exhaust the budget for renewals.
+// long outages and late requests. expiries_call_test.go makes the calls, and expiries_check_test.go lists
+// and checks the guarantees. expiries_restarts_test.go adds leases that exhaust the budget for renewals.
 
 var expiries = kind{"Expiries", func(t *testing.T, seed uint64) *simulation {
 	r := rand.New(rand.NewPCG(seed, 0))

@@ -26,7 +26,7 @@ import (
 )
 
 // This file contains the simulations for TestFailovers, and their clients. The server faults are in
-// fleet_faults_test.go, and the operator's actions are in fleet_operator_test.go.
+// failovers_faults_test.go, and the operator's actions are in failovers_operator_test.go.
 
 var failovers = kind{"Failovers", func(t *testing.T, seed uint64) *simulation {
 	f := newFleet(t, seed)

@@ -13,7 +13,7 @@ import (
 )
 
 // This file simulates a process with far more unwatched leases than its budget can renew, while one node
-// at a time restarts empty or is unreachable. Unlike expiry_check_test.go, it does not excuse a node that
+// at a time restarts empty or is unreachable. Unlike expiries_check_test.go, it does not excuse a node that
 // has lost data: once the node has been healthy for [settled], it must have every key again.
 
 // crowd is a process and its unwatched leases.

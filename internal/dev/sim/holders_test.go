@@ -18,7 +18,7 @@ import (
 )
 
 // This file contains the simulations in which services hold uncontended leases while the faults in
-// weather_test.go affect the nodes. Since nobody competes for a key, every lost lease and every
+// holders_faults_test.go affect the nodes. Since nobody competes for a key, every lost lease and every
 // failed release must be explained by a fault.
 
 var services = kind{"Holders", func(t *testing.T, seed uint64) *simulation {

@@ -19,7 +19,7 @@ import (
 
 // This file makes the calls of one process overlap, so that it writes requests early, while its
 // connection is still waiting for a reply. Random faults would rarely hit those few milliseconds, so
-// traps aim at them. wire_test.go recognizes early writes.
+// traps aim at them. harness_wire_test.go recognizes early writes.
 
 // overlapCalls adds bursts of calls for the shared keys to a storm, until ctx is canceled.
 func (w *simulation) overlapCalls(ctx context.Context, r *rand.Rand) {

@@ -109,7 +109,7 @@ func TestPlainLocksAtOnce(t *testing.T) {
 // The permissions in the manual are enough for Plain mode, and its own keys are needed only to take turns.
 func TestPlainWithFewPermissions(t *testing.T) {
 	t.Parallel()
-	if !strings.Contains(read(t, "../docs/deploy/managed.md"), "`"+nodeerr.PlainACL+"`") {
+	if !strings.Contains(read(t, "../docs/plain.md"), "`"+nodeerr.PlainACL+"`") {
 		t.Errorf("the manual does not list the permissions %s", nodeerr.PlainACL)
 	}
 	for _, rules := range []string{nodeerr.PlainACL, strings.TrimPrefix(nodeerr.PlainACL, "~quorumlock:*")} {

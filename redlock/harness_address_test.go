@@ -6,14 +6,32 @@ import (
 	"net"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
+
+// This file has the fixtures for addresses that lead to different servers over time.
+
+var abc = []string{"a", "b", "c"}
+
+// defaultWait is the restart wait with the default MaxTTL.
+var defaultWait = schema.RestartWait(redlock.DefaultMaxTTL)
+
+// withSpareServer runs test in fake time on the initialized nodes a, b and c, beside the empty server x.
+func withSpareServer(t *testing.T, test func(*testing.T, *addressBook)) {
+	synctest.Test(t, func(t *testing.T) {
+		book := newAddressBook(t, "abcx")
+		book.initialize(abc...)
+		test(t, book)
+	})
+}
 
 // addressBook maps host names and IP addresses to servers. As with DNS, changing an entry does not affect open
 // connections.
@@ -112,5 +130,29 @@ func (b *addressBook) service(key string, hosts ...string) bookProcess {
 func (p bookProcess) delay(servers string) {
 	for _, name := range []byte(servers) {
 		p.links[name].Slow(2*time.Millisecond, 0)
+	}
+}
+
+// runJob runs a short-lived process that locks once, and then lets a restart wait pass.
+func (b *addressBook) runJob() error {
+	p := b.process(redlock.Config{}, abc...)
+	lease, err := p.TryLock(b.t.Context(), "job")
+	if err == nil {
+		err = lease.Unlock(b.t.Context())
+	}
+	_ = p.Close()
+	time.Sleep(defaultWait + time.Second)
+	return err
+}
+
+// wantAllGranting fails the test unless every node grants locks to the process.
+func (p bookProcess) wantAllGranting(t *testing.T) {
+	t.Helper()
+	health, err := p.Check(t.Context())
+	testutil.Must(t, err)
+	for _, n := range health.Nodes {
+		if n.Err != nil {
+			t.Errorf("%s: %v", n.Addr, n.Err)
+		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -78,7 +79,7 @@ func TestNextLeaderIsFast(t *testing.T) {
 		var candidates sync.WaitGroup
 		for range 2 {
 			l := nodes.Locker(redlock.Config{Logger: silent})
-			mustUnlock(t, mustLock(t, l, "warm up"))
+			mustUnlock(t, testutil.Lock(t, l, "warm up"))
 			candidates.Go(func() {
 				for ctx.Err() == nil {
 					_ = l.Elect(ctx, "leader", func(ctx context.Context, _ uint64) error {
@@ -148,7 +149,7 @@ func TestElectReturnsLeadsError(t *testing.T) {
 func TestLeaderAskedByMany(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{})
-		lease := mustLock(t, l, "leader")
+		lease := testutil.Lock(t, l, "leader")
 		nodes.Slow(10*time.Millisecond, 0, 1, 2)
 		var all sync.WaitGroup
 		for range 1000 {

@@ -50,10 +50,10 @@ func (s longScene) holdUp(d time.Duration) {
 	}
 }
 
-// lockMany leaves count locks to expire, and returns the last of them.
-func (s longScene) lockMany(count int) (last *redlock.Lease) {
+// leaveToExpire leaves count locks to expire, and returns the last of them.
+func (s longScene) leaveToExpire(count int) (last *redlock.Lease) {
 	for i := range count {
-		last = mustLock(s.T, s.locker, fmt.Sprint("reminder/", i))
+		last = testutil.Lock(s, s.locker, fmt.Sprint("reminder/", i))
 	}
 	return last
 }

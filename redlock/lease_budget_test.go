@@ -14,7 +14,7 @@ import (
 // Locks that are left to expire share ten renewals per second, which does not affect other leases.
 func TestLocksLeftToExpireShareABudget(t *testing.T) {
 	withLongExpiryOn(t, 1, func(s longScene) {
-		last := s.lockMany(400)
+		last := s.leaveToExpire(400)
 
 		// The budget is spent in a burst every second, starting about now. Counting begins between two
 		// bursts, because one that waits behind the last lock would be counted too.
@@ -24,7 +24,7 @@ func TestLocksLeftToExpireShareABudget(t *testing.T) {
 		}
 
 		ctx := last.Context(s.Context()) // It has not been renewed for two TTLs.
-		short := mustLock(s.T, s.locker.WithExpiry(redlock.DefaultTTL), "short")
+		short := testutil.Lock(s, s.locker.WithExpiry(redlock.DefaultTTL), "short")
 		time.Sleep(redlock.DefaultTTL - time.Millisecond)
 		testutil.Must(s, errors.Join(context.Cause(ctx), short.Err()))
 	})
@@ -33,19 +33,19 @@ func TestLocksLeftToExpireShareABudget(t *testing.T) {
 // A lease that waits long for its next renewal does not keep its own process from a key that was freed.
 func TestUnrenewedLeaseDoesNotBlockItsProcess(t *testing.T) {
 	withLongExpiryOn(t, 1, func(s longScene) {
-		s.lockMany(300)
+		s.leaveToExpire(300)
 		time.Sleep(time.Second)
-		mustLock(s.T, s.locker, "k")
+		testutil.Lock(s, s.locker, "k")
 		s.nodes[0].Del("k")
-		mustLock(s.T, s.locker.WithMaxWait(2*time.Second), "k")
+		testutil.Lock(s, s.locker.WithMaxWait(2*time.Second), "k")
 	})
 }
 
 // A few such leases are restored on restarted nodes, and notice a deleted key within a second.
 func TestUnwatchedLeasesSurviveARollingRestart(t *testing.T) {
 	withLongExpiryOn(t, 3, func(s longScene) {
-		other := s.lockMany(4)
-		lease := mustLock(s.T, s.locker, "k")
+		other := s.leaveToExpire(4)
+		lease := testutil.Lock(s, s.locker, "k")
 		for _, n := range s.nodes {
 			n.Restart(true)
 			time.Sleep(2 * time.Second)
@@ -69,9 +69,9 @@ func TestUnrenewedLeaseLastsUntilItsExpiry(t *testing.T) {
 	withLongExpiryOn(t, 1, func(s longScene) {
 		const d = 20 * time.Second
 		s.locker = s.locker.WithTTL(d / 2).WithExpiry(d)
-		s.lockMany(400)
+		s.leaveToExpire(400)
 		time.Sleep(200 * time.Millisecond)
-		lock := func(key string) *redlock.Lease { return mustLock(s.T, s.locker, key) }
+		lock := func(key string) *redlock.Lease { return testutil.Lock(s, s.locker, key) }
 		extended, unlocked, deleted, checked := lock("k"), lock("unlocked"), lock("deleted"), lock("checked")
 
 		time.Sleep(19 * time.Second)

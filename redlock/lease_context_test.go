@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -22,10 +23,10 @@ func TestContextEndsBeforeHandoff(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
-		first := mustLock(t, l, "k")
+		first := testutil.Lock(t, l, "k")
 		ctx := first.Context(t.Context())
 		late := make(chan bool)
-		go func() { mustLock(t, l, "k"); late <- ctx.Err() == nil }()
+		go func() { testutil.Lock(t, l, "k"); late <- ctx.Err() == nil }()
 		time.Sleep(time.Millisecond)
 		go func() { _ = first.Unlock(t.Context()) }()
 		if <-late {
@@ -39,7 +40,7 @@ func TestHolderOfHungNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
 		l, _ := nodes.process(t, redlock.Config{NoRenew: true}, 0)
-		lease := mustLock(t, l, "k")
+		lease := testutil.Lock(t, l, "k")
 		began, left := time.Now(), lease.Left()
 		nodes[0].SetFault(memory.Hung)
 		nodes[1].SetFault(memory.Hung)
@@ -82,7 +83,7 @@ func TestContextReadsTheClock(t *testing.T) {
 					mu.Lock()
 					defer mu.Unlock()
 				}}})
-				lease := mustLock(t, l, "k")
+				lease := testutil.Lock(t, l, "k")
 				ctx := lease.Context(t.Context())
 				child, cancel := context.WithCancel(ctx)
 				defer cancel()
@@ -90,7 +91,7 @@ func TestContextReadsTheClock(t *testing.T) {
 				case "value":
 					ctx = context.WithValue(ctx, requestID{}, 1)
 				case "inner lease":
-					ctx = mustLock(t, l, "inner").Context(child)
+					ctx = testutil.Lock(t, l, "inner").Context(child)
 				}
 				time.Sleep(3*time.Second + time.Microsecond) // between two renewals
 				redlock.StopTimer(lease)
@@ -110,7 +111,7 @@ func TestContextReadsTheClock(t *testing.T) {
 // A context reports its own parent's error, even after another parent was canceled.
 func TestContextsOfCanceledParents(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
-		lease := mustLock(t, nodes.Locker(redlock.Config{}), "k")
+		lease := testutil.Lock(t, nodes.Locker(redlock.Config{}), "k")
 		for _, timeout := range []time.Duration{time.Hour, 0} {
 			parent, cancel := context.WithTimeout(t.Context(), timeout)
 			cancel()
@@ -137,7 +138,7 @@ type requestID struct{}
 // the lease, even when many parents share one cancellation.
 func TestContextsOfOneLease(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
-		lease := mustLock(t, nodes.Locker(redlock.Config{}), "k")
+		lease := testutil.Lock(t, nodes.Locker(redlock.Config{}), "k")
 		why := errors.New("the server stops")
 		server, stop := context.WithCancelCause(t.Context())
 		limited, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -185,7 +186,7 @@ func (c ownContext) Value(key any) any { _ = c.lease.Err(); return c.Context.Val
 // lease must not deadlock on it. The returned contexts can be used as map keys.
 func TestContextOfCallersOwnType(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
-		lease := mustLock(t, nodes.Locker(redlock.Config{}), "k")
+		lease := testutil.Lock(t, nodes.Locker(redlock.Config{}), "k")
 		contexts := make(map[context.Context]int)
 		for range 3 {
 			contexts[lease.Context(t.Context())]++
@@ -205,7 +206,7 @@ func TestContextOfCallersOwnType(t *testing.T) {
 // collected.
 func TestContextsOfLongLease(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
-		lease := mustLock(t, nodes.Locker(redlock.Config{}), "leader")
+		lease := testutil.Lock(t, nodes.Locker(redlock.Config{}), "leader")
 		work := func(id int) {
 			for _, parent := range []context.Context{context.Background(), t.Context()} {
 				_ = lease.Context(context.WithValue(parent, requestID{}, id)).Done()
@@ -263,7 +264,7 @@ func TestCheckHeld(t *testing.T) {
 			l, other := nodes.Locker(cfg), nodes.Locker(cfg)
 			wantHeld(t, t.Context(), "a", redlock.ErrUnlocked, "the context has no lease: lock the key, and pass on the context from Do or Lease.Context")
 
-			outer, inner := mustLock(t, l, "a"), mustLock(t, other, "b")
+			outer, inner := testutil.Lock(t, l, "a"), testutil.Lock(t, other, "b")
 			child, cancel := context.WithCancel(outer.Context(t.Context()))
 			ctx := context.WithoutCancel(inner.Context(child))
 			cancel()

@@ -13,7 +13,7 @@ import (
 // lockAll returns count leases, whose keys begin with prefix.
 func (s longScene) lockAll(prefix string, count int) (leases []*redlock.Lease) {
 	for i := range count {
-		leases = append(leases, mustLock(s.T, s.locker, fmt.Sprint(prefix, i)))
+		leases = append(leases, testutil.Lock(s, s.locker, fmt.Sprint(prefix, i)))
 	}
 	return leases
 }

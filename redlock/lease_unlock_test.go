@@ -172,7 +172,7 @@ func TestUnlockWaitsTwoSecondsForNodesThatAreDown(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l, links := startNodes(t, 3).process(t, redlock.Config{TTL: ttl, MaxTTL: ttl}, 0)
 				unlockDuring := func(outage time.Duration) (time.Duration, error) {
-					lease := mustLock(t, l, fmt.Sprint(outage))
+					lease := testutil.Lock(t, l, fmt.Sprint(outage))
 					synctest.Wait()
 					setFault(links, memory.Cut)
 					time.AfterFunc(outage, func() { setFault(links, memory.Healthy) })
@@ -212,7 +212,7 @@ func TestUnlockThroughAHangIsNotLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startNodes(t, 3)
 		l, _ := nodes.process(t, redlock.Config{}, 0)
-		lease := mustLock(t, l, "k")
+		lease := testutil.Lock(t, l, "k")
 		workThroughAHang(t, lease.Context(t.Context()), nodes)
 		mustUnlock(t, lease)
 	})
@@ -223,10 +223,10 @@ func TestUnlockThroughAHangIsNotLost(t *testing.T) {
 func TestUnlockWithSlowNode(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{NodeTimeout: 5 * time.Second, Logger: silent})
-		mustUnlock(t, mustLock(t, l, "k"))
+		mustUnlock(t, testutil.Lock(t, l, "k"))
 		nodes.Hang(2)
-		mustLock(t, l, "other") // its grant is in flight to node 2, so the next one is queued
-		lease := mustLock(t, l, "k")
+		testutil.Lock(t, l, "other") // its grant is in flight to node 2, so the next one is queued
+		lease := testutil.Lock(t, l, "k")
 		nodes.Disconnect(1)
 		time.AfterFunc(100*time.Millisecond, func() { nodes.Heal(2) })
 		mustUnlock(t, lease)
@@ -244,7 +244,7 @@ func TestUnlockBesideHungNodes(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			nodes := startNodes(t, 1)
 			l, _ := nodes.process(t, redlock.Config{}, 0)
-			lease := mustLock(t, l, "k")
+			lease := testutil.Lock(t, l, "k")
 			nodes[0].SetFault(memory.Hung)
 			ctx, cancel := context.WithTimeout(t.Context(), limit)
 			defer cancel()
@@ -263,10 +263,10 @@ func TestUnlockAmongOtherLeasesOnSlowNodes(t *testing.T) {
 	for after := 10 * time.Second; after < 18*time.Second; after += 400 * time.Millisecond {
 		synctest.Test(t, func(t *testing.T) {
 			l, links := startNodes(t, 3).process(t, redlock.Config{}, 0)
-			lease := mustLock(t, l, "k")
+			lease := testutil.Lock(t, l, "k")
 			for i := range 10 {
 				time.Sleep(300 * time.Millisecond)
-				mustLock(t, l, fmt.Sprint(i))
+				testutil.Lock(t, l, fmt.Sprint(i))
 			}
 			delayAnswers(links, 2*time.Second)
 			time.Sleep(after)
@@ -310,7 +310,7 @@ func TestEndsOutliveAShortOutage(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					nodes := startNodes(t, 3)
 					l, links := nodes.process(t, redlock.Config{}, 0)
-					end := prepare(t.Context(), l, mustLock(t, l, "k"))
+					end := prepare(t.Context(), l, testutil.Lock(t, l, "k"))
 					synctest.Wait()
 					before, _ := nodes[1].Get("k")
 					links[0].SetFault(fault)
@@ -346,7 +346,7 @@ func TestLastRoundBesideAHungNode(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				nodes := startNodes(t, 3)
 				l, _ := nodes.process(t, redlock.Config{}, 0)
-				lease := mustLock(t, l, "k")
+				lease := testutil.Lock(t, l, "k")
 				synctest.Wait()
 				nodes[0].SetFault(memory.Hung)
 				nodes[1].SetFault(memory.Cut)

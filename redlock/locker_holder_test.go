@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -28,7 +29,7 @@ func TestHolder(t *testing.T) {
 			t.Errorf("got %+v for a free key", got)
 		}
 		since := time.Now().Truncate(time.Second)
-		lease := mustLock(t, owner, "k")
+		lease := testutil.Lock(t, owner, "k")
 		time.Sleep(500 * time.Millisecond)
 		links[0].SetFault(memory.Hung)
 		began := time.Now()
@@ -50,9 +51,9 @@ func TestHolder(t *testing.T) {
 // program's value.
 func TestHoldersOfAllKinds(t *testing.T) {
 	for want, hold := range map[string]func(*testing.T, *redlocktest.Nodes, *redlock.Locker){
-		"web-1": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) { mustLock(t, l, "k") },
+		"web-1": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) { testutil.Lock(t, l, "k") },
 		"a ticket of web-1": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) {
-			must(mustLock(t, l, "k").Detach(t.Context()))
+			must(testutil.Lock(t, l, "k").Detach(t.Context()))
 		},
 		"2 readers: web-1": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) {
 			mustRLock(t, l, "k")
@@ -88,7 +89,7 @@ func TestHoldersOfAllKinds(t *testing.T) {
 func TestHeldErrorInOneProcess(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Name: "web-1"})
-		mustLock(t, l, "k")
+		testutil.Lock(t, l, "k")
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		_, err := l.Lock(ctx, "k")
@@ -128,7 +129,7 @@ func TestNames(t *testing.T) {
 		}
 		named := long
 		named.Name = "report of Zoë"
-		lease := mustLock(t, nodes.Locker(named), "k")
+		lease := testutil.Lock(t, nodes.Locker(named), "k")
 		time.Sleep(2*time.Hour + 14*time.Minute)
 		held("report of Zoë for 2h14m, expires in ")
 		process := lease.Owner()[:13]
@@ -141,7 +142,7 @@ func TestNames(t *testing.T) {
 		held("a[2Jbc" + strings.Repeat("d", 134) + " for ")
 		mustUnlock(t, lease)
 
-		lease = mustLock(t, nodes.Locker(long), "k")
+		lease = testutil.Lock(t, nodes.Locker(long), "k")
 		held(fmt.Sprintf("%s@%.40s (pid %d), expires in ", filepath.Base(os.Args[0]), must(os.Hostname()), os.Getpid()))
 		mustUnlock(t, lease)
 	})

@@ -156,7 +156,7 @@ func TestPlainNamesOneKey(t *testing.T) {
 			a, b := open(), open()
 			useEveryCall(t, a, b)
 			for _, fault := range []memory.Fault{memory.Cut, memory.Hung, memory.DropReplies} {
-				lease := mustLock(t, a, "held")
+				lease := testutil.Lock(t, a, "held")
 				nodes[0].SetFault(fault)
 				_ = b.WithMaxWait(time.Second).Once(t.Context(), fmt.Sprint("missed ", fault), time.Hour, emptyJob)
 				time.Sleep(2 * time.Second)
@@ -278,7 +278,7 @@ func TestShardingProxy(t *testing.T) {
 			for i := range 20 {
 				all.Go(func() {
 					key := fmt.Sprint("orders/", i)
-					lease := mustLock(t, a, key)
+					lease := testutil.Lock(t, a, key)
 					time.Sleep(2 * redlock.DefaultTTL)
 					if err := errorOf(b.TryLock(t.Context(), key)); !errors.Is(err, redlock.ErrHeld) || lease.Err() != nil {
 						t.Errorf("%v, %s: the rival got %v, and the holder has %v", mode, key, err, lease.Err())
@@ -303,7 +303,7 @@ func TestPlainKeyIsOverwritten(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			nodes := startNodes(t, 1)
 			l, _ := nodes.process(t, plain, 0)
-			lease := mustLock(t, l, "k")
+			lease := testutil.Lock(t, l, "k")
 			nodes[0].Del("k")
 			nodes[0].HSet("k", "a", "b")
 			if err := end(lease, t.Context()); !errors.Is(err, redlock.ErrLost) {
@@ -324,7 +324,7 @@ func TestPlainRejectedConnectionGrantsNothing(t *testing.T) {
 			o.Password = "old"
 			l := testutil.Locker(t, plain, o)
 			rival, _ := nodes.process(t, plain, 0)
-			mustLock(t, rival, "k")
+			testutil.Lock(t, rival, "k")
 			_, _ = l.TryLock(t.Context(), earlier)
 			nodes[0].Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
 				if cmd == "HELLO" || cmd == "AUTH" || cmd == "PING" || cmd == "CLIENT" {
@@ -398,8 +398,8 @@ func TestFailedShardAffectsOnlyItsOwnKeys(t *testing.T) {
 		servers := startWarmNodes(t, 1)
 		shards := splitIntoShards(servers[0], reply)
 		l, _ := servers.tcpProcess(t, redlock.Config{Mode: redlock.Plain}, 10*time.Millisecond)
-		kept := mustLock(t, l, keyOnShard(good, "held"))
-		mustLock(t, l, keyOnShard(bad, "held"))
+		kept := testutil.Lock(t, l, keyOnShard(good, "held"))
+		testutil.Lock(t, l, keyOnShard(bad, "held"))
 
 		shards.failed[bad].Store(true)
 		for i := range 60 {
@@ -426,9 +426,9 @@ func TestFailedDefaultShardLeavesOtherPrefixesUsable(t *testing.T) {
 		subtestInFakeTime(t, func(t *testing.T) {
 			servers := startWarmNodes(t, 1)
 			l, _ := servers.tcpProcess(t, plain, time.Millisecond)
-			kept := mustLock(t, l, "well/held")
+			kept := testutil.Lock(t, l, "well/held")
 			for range 50 {
-				mustUnlock(t, mustLock(t, l, "queue"))
+				mustUnlock(t, testutil.Lock(t, l, "queue"))
 			}
 
 			servers[0].FailShard("q", reply)
@@ -452,7 +452,7 @@ func TestFailedShardLeavesOtherKeysUsable(t *testing.T) {
 		servers := startWarmNodes(t, 1)
 		shards := splitIntoShards(servers[0], reply)
 		l, paths := servers.tcpProcess(t, redlock.Config{Mode: redlock.Plain}, time.Millisecond)
-		lease := mustLock(t, l.WithExpiry(time.Hour), keyOnShard(bad, "k"))
+		lease := testutil.Lock(t, l.WithExpiry(time.Hour), keyOnShard(bad, "k"))
 
 		shards.failed[bad].Store(true)
 		shards.failed[good].Store(true)
@@ -462,7 +462,7 @@ func TestFailedShardLeavesOtherKeysUsable(t *testing.T) {
 		time.Sleep(5 * time.Second)
 
 		shards.failed[good].Store(false)
-		mustLock(t, l.WithMaxWait(20*time.Second), keyOnShard(good, "k"))
+		testutil.Lock(t, l.WithMaxWait(20*time.Second), keyOnShard(good, "k"))
 
 		// The release is retried for as long as its key lasts.
 		time.Sleep(2 * time.Minute)
@@ -481,7 +481,7 @@ func TestFailedShardDoesNotFillTheQueue(t *testing.T) {
 			servers := startWarmNodes(t, nodes)
 			shards := splitIntoShards(servers[0], reply)
 			l, _ := servers.tcpProcess(t, redlock.Config{Mode: redlock.Plain}, 0)
-			held := mustLock(t, l, keyOnShard(bad, "held"))
+			held := testutil.Lock(t, l, keyOnShard(bad, "held"))
 			time.Sleep(time.Second)
 
 			shards.failed[bad].Store(true)
@@ -517,7 +517,7 @@ func TestFailedServerIsNotTakenForAShard(t *testing.T) {
 			shards := splitIntoShards(servers[0], reply)
 			to, paths := servers.tcpOptions(time.Millisecond)
 			l := testutil.Locker(t, redlock.Config{Mode: redlock.Plain, Logger: log.logger()}, to...)
-			mustUnlock(t, mustLock(t, l, "k"))
+			mustUnlock(t, testutil.Lock(t, l, "k"))
 
 			shards.failed[0].Store(true)
 			shards.failed[1].Store(true)
@@ -529,7 +529,7 @@ func TestFailedServerIsNotTakenForAShard(t *testing.T) {
 
 			shards.failed[0].Store(false)
 			shards.failed[1].Store(false)
-			mustLock(t, l.WithMaxWait(time.Second), "k")
+			testutil.Lock(t, l.WithMaxWait(time.Second), "k")
 		})
 	}
 }
@@ -540,12 +540,12 @@ func TestSilentNodeCollectsNoReleases(t *testing.T) {
 		servers := startWarmNodes(t, 3)
 		shards := splitIntoShards(servers[0], "")
 		l, _ := servers.tcpProcess(t, redlock.Config{Mode: redlock.Plain}, time.Millisecond)
-		mustUnlock(t, mustLock(t, l, "connect"))
+		mustUnlock(t, testutil.Lock(t, l, "connect"))
 
 		servers[0].SetFault(memory.BlackHole)
 		const leases = 100
 		for range leases {
-			lease := mustLock(t, l, "k")
+			lease := testutil.Lock(t, l, "k")
 			time.Sleep(1500 * time.Millisecond)
 			mustUnlock(t, lease)
 		}

@@ -14,6 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -29,7 +30,7 @@ func TestObserverPanics(t *testing.T) {
 				}
 			},
 		}})
-		mustUnlock(t, mustLock(t, l, "k"))
+		mustUnlock(t, testutil.Lock(t, l, "k"))
 		panics.Store(true)
 		func() {
 			defer func() { _ = recover() }()
@@ -80,7 +81,7 @@ func TestEndedWithoutLocked(t *testing.T) {
 			},
 			Ended: func(context.Context, redlock.Ended) { held.Add(-1) },
 		}})
-		first := mustLock(t, l, "k")
+		first := testutil.Lock(t, l, "k")
 		go func() { _, _ = l.Lock(t.Context(), "k") }()
 		time.Sleep(10 * time.Millisecond)
 		mustUnlock(t, first) // hands the lease to the second call
@@ -111,10 +112,10 @@ func TestWaitIsReported(t *testing.T) {
 				if !same {
 					holder = nodes.Locker(redlock.Config{})
 				}
-				lease := mustLock(t, holder, "k")
+				lease := testutil.Lock(t, holder, "k")
 				var all sync.WaitGroup
 				for range 5 {
-					all.Go(func() { mustUnlock(t, mustLock(t, l, "k")) })
+					all.Go(func() { mustUnlock(t, testutil.Lock(t, l, "k")) })
 				}
 				time.Sleep(5 * time.Second)
 				mustUnlock(t, lease)
@@ -133,7 +134,7 @@ func TestLoggerThatBlocks(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		log := &logBook{open: make(chan struct{})}
 		l := nodes.Locker(redlock.Config{Logger: log.logger(), NoRenew: true})
-		leader := mustLock(t, l, "leader")
+		leader := testutil.Lock(t, l, "leader")
 		synctest.Wait()
 		for node := range 3 { // each is logged as down, and then as recovered
 			nodes.Hang(node)
@@ -149,7 +150,7 @@ func TestLoggerThatBlocks(t *testing.T) {
 		mustUnlock(t, leader)
 		const lost = 1100
 		for i := range lost {
-			mustLock(t, l.WithTTL(time.Second), fmt.Sprint(i))
+			testutil.Lock(t, l.WithTTL(time.Second), fmt.Sprint(i))
 		}
 		time.Sleep(2 * time.Second)
 		if err := l.Close(); err != nil {
@@ -170,7 +171,7 @@ func TestLinesAboutWaitsAreLimited(t *testing.T) {
 		log := &logBook{}
 		holder, l := nodes.Locker(redlock.Config{}), nodes.Locker(redlock.Config{Logger: log.logger()})
 		wait := func(key string) {
-			mustLock(t, holder, key)
+			testutil.Lock(t, holder, key)
 			go func() { _, _ = l.Lock(t.Context(), key) }()
 		}
 		for i := range 30 {
@@ -191,12 +192,12 @@ func TestLinesAboutWaitsAreLimited(t *testing.T) {
 // A node that never answered is logged as down, once. So is each outage, however many calls wait.
 func TestDownFromTheStartIsLogged(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
-		mustUnlock(t, mustLock(t, nodes.Locker(redlock.Config{}), "warm up"))
+		mustUnlock(t, testutil.Lock(t, nodes.Locker(redlock.Config{}), "warm up"))
 		nodes.Disconnect(2)
 		var log bytes.Buffer
 		l := nodes.Locker(redlock.Config{Logger: slog.New(slog.NewTextHandler(&log, nil))})
 		for range 20 {
-			mustUnlock(t, mustLock(t, l, "k"))
+			mustUnlock(t, testutil.Lock(t, l, "k"))
 			time.Sleep(time.Second)
 		}
 		synctest.Wait() // the log is written by another goroutine

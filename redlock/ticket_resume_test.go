@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -123,7 +124,7 @@ func TestFailedResumeKeepsTheLock(t *testing.T) {
 					first, _ := nodes.process(t, redlock.Config{}, 0)
 					l, _ := nodes.process(t, redlock.Config{}, 0)
 					ticket := ticketFor(t, first)
-					mustUnlock(t, mustLock(t, l, "warm up"))
+					mustUnlock(t, testutil.Lock(t, l, "warm up"))
 					nodes[2].Del("k")
 					nodes[1].SetFault(fault)
 					if err := holdersCalls[name](t, l, ticket); !errors.Is(err, redlock.ErrNoQuorum) || errors.Is(err, redlock.ErrLost) {
@@ -149,7 +150,7 @@ func TestResumesAtTheSameMoment(t *testing.T) {
 		for near := range nodes {
 			l, links := nodes.process(t, redlock.Config{}, 5*time.Millisecond)
 			links[near].Slow(time.Millisecond, 0)
-			mustUnlock(t, mustLock(t, l, "warm up"))
+			mustUnlock(t, testutil.Lock(t, l, "warm up"))
 			lockers = append(lockers, l)
 		}
 		ticket := ticketFor(t, lockers[0])
@@ -244,7 +245,7 @@ func TestUnlockTicketWithOtherSettings(t *testing.T) {
 func TestResumedLeaseTakesAllNodes(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
-		ticket, err := mustLock(t, l, "k").DetachFor(t.Context(), time.Hour)
+		ticket, err := testutil.Lock(t, l, "k").DetachFor(t.Context(), time.Hour)
 		time.Sleep(time.Second)
 		nodes.Disconnect(2)
 		resumed, lost := l.Resume(t.Context(), ticket)
@@ -262,7 +263,7 @@ func TestResumedLeaseTakesAllNodes(t *testing.T) {
 func TestRenewedTicketWithOldNode(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l := nodes.Locker(redlock.Config{Logger: silent})
-		ticket, err := mustLock(t, l, "k").DetachFor(t.Context(), time.Hour)
+		ticket, err := testutil.Lock(t, l, "k").DetachFor(t.Context(), time.Hour)
 		for _, away := range []int{2, 1, 0} {
 			time.Sleep(time.Second)
 			nodes.Disconnect(away)
@@ -303,7 +304,7 @@ func TestCloseGivesTheTicketBack(t *testing.T) {
 				first, _ := nodes.process(t, redlock.Config{}, 0)
 				l, links := nodes.process(t, redlock.Config{}, 10*time.Millisecond)
 				ticket := ticketFor(t, first)
-				mustUnlock(t, mustLock(t, l, "warm up"))
+				mustUnlock(t, testutil.Lock(t, l, "warm up"))
 				time.Sleep(100 * time.Millisecond)
 				setFault := func(f memory.Fault) {
 					links[0].SetFault(f)
@@ -331,7 +332,7 @@ func TestCloseBringsTheTicketToFarNodes(t *testing.T) {
 		nodes.process(t, redlock.Config{}, 0)
 		nodes[1].Slow(75*time.Millisecond, 150*time.Millisecond)
 		l, _ := nodes.process(t, redlock.Config{}, 0)
-		must(mustLock(t, l, "k").DetachFor(t.Context(), time.Hour))
+		must(testutil.Lock(t, l, "k").DetachFor(t.Context(), time.Hour))
 		if err := l.Close(); err != nil {
 			t.Error(err)
 		}
@@ -392,7 +393,7 @@ func TestReturnAllowsForAFastClock(t *testing.T) {
 			n.SetRate(1.19)
 		}
 		l, links := nodes.process(t, redlock.Config{}, 0)
-		ticket := must(mustLock(t, l, "k").DetachFor(t.Context(), 2*time.Second))
+		ticket := must(testutil.Lock(t, l, "k").DetachFor(t.Context(), 2*time.Second))
 		synctest.Wait() // until every node has the ticket
 		lease := must(l.Resume(t.Context(), ticket))
 		synctest.Wait()
@@ -412,7 +413,7 @@ func TestReturnDoesNotWaitForAnExpiredTicket(t *testing.T) {
 		nodes := startNodes(t, 3)
 		l, links := nodes.process(t, redlock.Config{}, 0)
 		links[1].SetFault(memory.Cut)
-		ticket := must(mustLock(t, l, "k").DetachFor(t.Context(), time.Second))
+		ticket := must(testutil.Lock(t, l, "k").DetachFor(t.Context(), time.Second))
 		synctest.Wait()
 		lease := must(l.Resume(t.Context(), ticket))
 		time.Sleep(2 * time.Second)

@@ -16,6 +16,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
@@ -25,13 +26,13 @@ import (
 func TestWaitingProcessIsNotified(t *testing.T) {
 	inBubble(t, 5, func(t *testing.T, nodes *redlocktest.Nodes) {
 		a, b := nodes.Locker(redlock.Config{}), nodes.Locker(redlock.Config{Logger: silent})
-		lease := mustLock(t, a, "k")
-		mustUnlock(t, mustLock(t, b, "warm up"))
+		lease := testutil.Lock(t, a, "k")
+		mustUnlock(t, testutil.Lock(t, b, "warm up"))
 		nodes.Slow(10 * time.Millisecond) // a round trip takes 20 ms
 		got := make(chan time.Time)
 		go func() {
 			defer close(got)
-			lease := mustLock(t, b, "k")
+			lease := testutil.Lock(t, b, "k")
 			got <- time.Now()
 			mustUnlock(t, lease)
 		}()
@@ -48,7 +49,7 @@ func TestWaitingProcessIsNotified(t *testing.T) {
 // Processes acquire a key in the order in which they started waiting, even if each has several callers.
 func TestProcessesTakeTurns(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
-		holder := mustLock(t, nodes.Locker(redlock.Config{}), "k")
+		holder := testutil.Lock(t, nodes.Locker(redlock.Config{}), "k")
 		nodes.Slow(100 * time.Microsecond)
 		var mu sync.Mutex
 		var order strings.Builder
@@ -57,7 +58,7 @@ func TestProcessesTakeTurns(t *testing.T) {
 			l := nodes.Locker(redlock.Config{Logger: silent})
 			for range 2 {
 				all.Go(func() {
-					lease := mustLock(t, l, "k")
+					lease := testutil.Lock(t, l, "k")
 					mu.Lock()
 					order.WriteString(name)
 					mu.Unlock()
@@ -79,7 +80,7 @@ func TestProcessesTakeTurns(t *testing.T) {
 // turn. It returns how many times each process acquired the key.
 func compete(t *testing.T, hold time.Duration, lockers ...*redlock.Locker) []int {
 	for i, l := range lockers {
-		mustUnlock(t, mustLock(t, l, fmt.Sprint("warm up/", i)))
+		mustUnlock(t, testutil.Lock(t, l, fmt.Sprint("warm up/", i)))
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
@@ -168,14 +169,14 @@ func TestNodesAgreeOnTheNext(t *testing.T) {
 		for i := range waiting {
 			var links []*memory.Link
 			waiting[i], links = nodes.process(t, redlock.Config{}, 0)
-			mustUnlock(t, mustLock(t, waiting[i], fmt.Sprint("warm up/", i)))
+			mustUnlock(t, testutil.Lock(t, waiting[i], fmt.Sprint("warm up/", i)))
 			links[i].Slow(5*time.Millisecond, 0)
 		}
 		nodes[2].SetFault(memory.Cut) // the other two must agree
-		lease := mustLock(t, holder, "k")
+		lease := testutil.Lock(t, holder, "k")
 		var all sync.WaitGroup
 		for _, l := range waiting {
-			all.Go(func() { mustUnlock(t, mustLock(t, l, "k")) })
+			all.Go(func() { mustUnlock(t, testutil.Lock(t, l, "k")) })
 			time.Sleep(time.Millisecond)
 		}
 		time.Sleep(time.Second)
@@ -209,13 +210,13 @@ func TestWaitWithoutNotification(t *testing.T) {
 			t.Helper()
 			var released time.Time
 			time.AfterFunc(10*time.Second, func() { released = time.Now(); release() })
-			lease := mustLock(t, b, "k")
+			lease := testutil.Lock(t, b, "k")
 			if took := time.Since(released); took > want {
 				t.Errorf("got the key %v after its release, want %v at most", took, want)
 			}
 			mustUnlock(t, lease)
 		}
-		lease := mustLock(t, a, "k")
+		lease := testutil.Lock(t, a, "k")
 		within(2100*time.Millisecond, func() { mustUnlock(t, lease) })
 		for _, n := range nodes {
 			_ = n.Set("k", "6ba7b810-9dad-41d1-80b4-00c04fd430c8")
@@ -237,13 +238,13 @@ func TestSecondInQueue(t *testing.T) {
 		holder, _ := nodes.process(t, redlock.Config{}, 0)
 		first, links := nodes.process(t, redlock.Config{}, 0)
 		second, _ := nodes.process(t, redlock.Config{}, 0)
-		lease := mustLock(t, holder, "k")
+		lease := testutil.Lock(t, holder, "k")
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		got := make(chan time.Time)
 		go func() { _, _ = first.Lock(ctx, "k") }()
 		time.Sleep(100 * time.Millisecond)
-		go func() { mustLock(t, second, "k"); got <- time.Now() }()
+		go func() { testutil.Lock(t, second, "k"); got <- time.Now() }()
 		time.Sleep(100 * time.Millisecond)
 		for _, link := range links {
 			link.SetFault(memory.DropReplies) // it has died, and the nodes do not know that yet
@@ -262,7 +263,7 @@ func TestDeadProcessesInTheQueue(t *testing.T) {
 		nodes := startNodes(t, 3)
 		holder, links := nodes.process(t, redlock.Config{}, 0)
 		waits, _ := nodes.process(t, redlock.Config{}, 0)
-		lease := mustLock(t, holder, "k")
+		lease := testutil.Lock(t, holder, "k")
 		for i, n := range nodes {
 			server := redis.NewClient(&redis.Options{Addr: n.Name, Dialer: n.Dialer(links[i])})
 			defer server.Close()
@@ -272,7 +273,7 @@ func TestDeadProcessesInTheQueue(t *testing.T) {
 			}
 		}
 		got := make(chan time.Time)
-		go func() { mustLock(t, waits, "k"); got <- time.Now() }()
+		go func() { testutil.Lock(t, waits, "k"); got <- time.Now() }()
 		time.Sleep(100 * time.Millisecond)
 		released := time.Now()
 		mustUnlock(t, lease)
@@ -289,7 +290,7 @@ func TestGivingUpLeavesTheQueue(t *testing.T) {
 		nodes := startNodes(t, 3)
 		holder, _ := nodes.process(t, redlock.Config{}, 0)
 		waits, links := nodes.process(t, redlock.Config{}, 10*time.Millisecond)
-		lease := mustLock(t, holder, "k")
+		lease := testutil.Lock(t, holder, "k")
 		ctx, giveUp := context.WithCancel(t.Context())
 		go func() { _, _ = waits.Lock(ctx, "k") }()
 		for ; !nodes[0].Exists("quorumlock:queue:k"); time.Sleep(time.Millisecond) {
@@ -313,7 +314,7 @@ func TestTurnsWithoutMinority(t *testing.T) {
 			var lockers []*redlock.Locker
 			for range 4 {
 				l := nodes.Locker(redlock.Config{Logger: silent})
-				mustUnlock(t, mustLock(t, l, "warm up"))
+				mustUnlock(t, testutil.Lock(t, l, "warm up"))
 				lockers = append(lockers, l)
 			}
 			for i := range 3 {
@@ -392,7 +393,7 @@ func TestPatternSubscriberIsNoWaiter(t *testing.T) {
 		nodes := startNodes(t, 3)
 		holder, links := nodes.process(t, redlock.Config{}, 0)
 		waiter, _ := nodes.process(t, redlock.Config{}, 0)
-		lease := mustLock(t, holder, "k")
+		lease := testutil.Lock(t, holder, "k")
 		for i, n := range nodes {
 			// go-redis resolves a host name, and the resolver must not be used in fake time.
 			server := redis.NewClient(&redis.Options{Addr: "127.0.0.1:1", Dialer: n.Dialer(links[i])})
@@ -409,7 +410,7 @@ func TestPatternSubscriberIsNoWaiter(t *testing.T) {
 			}
 		}
 		got := make(chan time.Time)
-		go func() { mustLock(t, waiter, "k"); got <- time.Now() }()
+		go func() { testutil.Lock(t, waiter, "k"); got <- time.Now() }()
 		time.Sleep(100 * time.Millisecond)
 		released := time.Now()
 		mustUnlock(t, lease)
@@ -427,7 +428,7 @@ func TestGivingUpAsksNobody(t *testing.T) {
 		l := nodes.Locker(redlock.Config{Logger: silent, Observer: &redlock.Observer{
 			Locked: func(_ context.Context, locked redlock.Locked) { rounds.Add(int64(locked.Rounds)) },
 		}})
-		mustLock(t, nodes.Locker(redlock.Config{}), "k")
+		testutil.Lock(t, nodes.Locker(redlock.Config{}), "k")
 		var all sync.WaitGroup
 		for range 200 {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)

@@ -147,7 +147,7 @@ func afterWaiterHasDied(t *testing.T, mode redlock.Mode) *redlock.Locker {
 	nodes := startNodes(t, 1)
 	dying, links := nodes.process(t, redlock.Config{Mode: mode, Logger: silent}, 0)
 	l, _ := nodes.process(t, plain, 100*time.Microsecond)
-	lease := mustLock(t, l, "k")
+	lease := testutil.Lock(t, l, "k")
 	go func() { _, _ = dying.Lock(t.Context(), "k") }()
 	time.Sleep(5 * time.Second)
 	setFault(links, memory.Cut)
@@ -195,7 +195,7 @@ func TestPlainPollsStayRare(t *testing.T) {
 				return nodes[0].Answer(c, cmd, args...)
 			})
 			holder, _ := nodes.process(t, plain, 0)
-			mustLock(t, holder, "k")
+			testutil.Lock(t, holder, "k")
 			demand{workers: 2}.share(t, nodes, processes, time.Millisecond, seconds*time.Second)
 			if got := polls.Load(); got > 7*processes*seconds {
 				t.Errorf("forbidden: %t: got %d polls", isForbidden, got)
@@ -215,12 +215,12 @@ func TestPlainFreeKeyAfterAWaiterIsGone(t *testing.T) {
 		nodes := startNodes(t, 1)
 		l, _ := nodes.process(t, plain, 0)
 		waiter, _ := nodes.process(t, plain, 0)
-		lease := mustLock(t, l, "k")
+		lease := testutil.Lock(t, l, "k")
 		_, _ = waiter.WithMaxWait(5*time.Second).Lock(t.Context(), "k")
 		synctest.Wait()
 		mustUnlock(t, lease)
 		began := time.Now()
-		if mustLock(t, l, "k"); time.Since(began) > 0 {
+		if testutil.Lock(t, l, "k"); time.Since(began) > 0 {
 			t.Errorf("waited %v for a free key", time.Since(began))
 		}
 	})
@@ -260,13 +260,13 @@ func TestPlainCallWithLittleTime(t *testing.T) {
 		const ms = time.Millisecond
 		nodes := startNodes(t, 1)
 		l, _ := nodes.process(t, plain, 35*ms)
-		mustUnlock(t, mustLock(t, l, "connect"))
+		mustUnlock(t, testutil.Lock(t, l, "connect"))
 		l = l.WithMaxWait(100 * ms)
 		if locks := (demand{1, 100 * ms, 0}).run(t, l, 24*time.Second); locks < 99 {
 			t.Errorf("got %d of 100 locks", locks)
 		}
 		rival, _ := nodes.process(t, plain, 0)
-		owner := mustLock(t, rival, "taken").Owner()
+		owner := testutil.Lock(t, rival, "taken").Owner()
 		time.Sleep(time.Second)
 		_, err := l.Lock(t.Context(), "taken")
 		if held, _ := errors.AsType[*redlock.HeldError](err); held == nil || held.Owner != owner {
@@ -281,7 +281,7 @@ func TestDistantPlainProcessGetsATurn(t *testing.T) {
 		const ms = time.Millisecond
 		nodes := startNodes(t, 1)
 		distant, _ := nodes.process(t, plain, 125*ms)
-		mustUnlock(t, mustLock(t, distant, "connect"))
+		mustUnlock(t, testutil.Lock(t, distant, "connect"))
 		nearby := make(chan []int)
 		go func() { nearby <- demand{1, 50 * ms, 0}.share(t, nodes, 6, ms, 20*time.Second) }()
 		if locks := (demand{1, 50 * ms, 0}).run(t, distant.WithMaxWait(4*time.Second), 20*time.Second); locks < 5 {
@@ -317,7 +317,7 @@ func commandsOfWaiting(t *testing.T, nodes site, keys int, wait, lead time.Durat
 
 	var leases []*redlock.Lease
 	for i := range keys {
-		lease := mustLock(t, holder, fmt.Sprint("orders/", i))
+		lease := testutil.Lock(t, holder, fmt.Sprint("orders/", i))
 		leases = append(leases, lease)
 		synctest.Wait()
 		if lead > 0 {
@@ -347,7 +347,7 @@ func TestCanceledPlainCallNamesTheHolder(t *testing.T) {
 		nodes := startNodes(t, 3)
 		holder, _ := nodes.process(t, plain, 0)
 		l, _ := nodes.process(t, plain, time.Millisecond)
-		owner := mustLock(t, holder, "k").Owner()
+		owner := testutil.Lock(t, holder, "k").Owner()
 
 		for wait := 50 * time.Millisecond; wait < 3*time.Second; wait *= 2 {
 			ctx, cancel := context.WithCancel(t.Context())
@@ -365,7 +365,7 @@ func TestMemoryOfTurnsIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, _ := startNodes(t, 1).process(t, plain, 0)
 		for i := range 2500 {
-			mustUnlock(t, mustLock(t, l, fmt.Sprint("orders/", i)))
+			mustUnlock(t, testutil.Lock(t, l, fmt.Sprint("orders/", i)))
 		}
 		if got := redlock.RememberedTurns(l); got == 0 || got > 2048 {
 			t.Errorf("the locker remembers %d turns", got)
@@ -380,8 +380,8 @@ func TestFencedProcessPollsBehindAPlainHolder(t *testing.T) {
 		nodes := startNodes(t, 3)
 		fenced, _ := nodes.process(t, redlock.Config{Logger: silent}, time.Millisecond)
 		holder, _ := nodes.process(t, plain, time.Millisecond)
-		lease := mustLock(t, holder, "k")
+		lease := testutil.Lock(t, holder, "k")
 		time.AfterFunc(500*time.Millisecond, func() { mustUnlock(t, lease) })
-		mustLock(t, fenced.WithMaxWait(time.Second), "k")
+		testutil.Lock(t, fenced.WithMaxWait(time.Second), "k")
 	})
 }

@@ -29,8 +29,8 @@ func withLongExpiry(t *testing.T, test func(s longScene)) {
 }
 
 func withLongExpiryOn(t *testing.T, count int, test func(s longScene)) {
-	subtestInFakeTime(t, func(t *testing.T) {
-		nodes := startNodes(t, count)
+	inEachSetup(t, setupsOf(redlock.Plain, count), func(t *testing.T, setup lockSetup) {
+		nodes := startNodes(t, setup.nodes)
 		l, paths := nodes.bufferedProcess(t)
 		test(longScene{t, nodes, l.WithExpiry(longExpiry), paths})
 	})

@@ -53,7 +53,7 @@ func TestHoldersOfAllKinds(t *testing.T) {
 	for want, hold := range map[string]func(*testing.T, *redlocktest.Nodes, *redlock.Locker){
 		"web-1": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) { testutil.Lock(t, l, "k") },
 		"a ticket of web-1": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) {
-			must(testutil.Lock(t, l, "k").Detach(t.Context()))
+			testutil.Must(t, errorOf(testutil.Lock(t, l, "k").Detach(t.Context())))
 		},
 		"2 readers: web-1": func(t *testing.T, _ *redlocktest.Nodes, l *redlock.Locker) {
 			mustRLock(t, l, "k")

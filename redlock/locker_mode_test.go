@@ -182,7 +182,7 @@ func TestPlainNamesOneKey(t *testing.T) {
 			if h, err := a.Check(t.Context()); err != nil || h.Granting() != 3 {
 				t.Errorf("cluster %t: Check returned %+v and %v", isCluster, h, err)
 			}
-			must(a.Nodes(t.Context()))
+			testutil.Must(t, errorOf(a.Nodes(t.Context())))
 			testutil.Must(t, errors.Join(a.Init(t.Context()), a.Close(), b.Close()))
 		})
 	}
@@ -288,7 +288,7 @@ func TestShardingProxy(t *testing.T) {
 							t.Errorf("%s: the status is %+v", key, got.Holding)
 						}
 						mustUnlock(t, lease)
-						mustUnlock(t, must(b.TryLock(t.Context(), key)))
+						mustUnlock(t, mustTryLock(t, b, key))
 					}
 				})
 			}

@@ -59,8 +59,8 @@ func TestRoundsAreCounted(t *testing.T) {
 		_, _ = l.TryLock(t.Context(), "k")
 		_, _ = l.LockAll(t.Context(), "a", "b")
 		s := l.Semaphore("s", 9)
-		must(must(s.TryAcquire(t.Context())).Detach(t.Context()))
-		must(s.TryAcquire(t.Context())) // a different slot from the ticket's
+		testutil.Must(t, errorOf(must(s.TryAcquire(t.Context())).Detach(t.Context())))
+		testutil.Must(t, errorOf(s.TryAcquire(t.Context()))) // a different slot from the ticket's
 		if got := fmt.Sprint(rounds); got != "[0 1 1 1 1]" {
 			t.Errorf("got %s rounds want [0 1 1 1 1]", got)
 		}

@@ -177,7 +177,7 @@ func TestReturn(t *testing.T) {
 		nodes := startNodes(t, 3)
 		l, _ := nodes.process(t, redlock.Config{NoRenew: true}, 0)
 		ticket := ticketFor(t, l)
-		lease := must(l.Resume(t.Context(), ticket))
+		lease := mustResume(t, l, ticket)
 		synctest.Wait()
 		if got := nodes[0].TTL("k"); got != lease.TTL() {
 			t.Errorf("a node keeps the key of the lease for %v", got)
@@ -186,8 +186,8 @@ func TestReturn(t *testing.T) {
 			t.Errorf("got %v, and %v from the lease", err, lease.Err())
 		}
 		wantTicket(t, nodes, 72*time.Minute)
-		must(l.UnlockTicket(t.Context(), ticket))
-		must(l.TryLock(t.Context(), "k"))
+		testutil.Must(t, errorOf(l.UnlockTicket(t.Context(), ticket)))
+		mustTryLock(t, l, "k")
 	})
 }
 
@@ -332,7 +332,7 @@ func TestCloseBringsTheTicketToFarNodes(t *testing.T) {
 		nodes.process(t, redlock.Config{}, 0)
 		nodes[1].Slow(75*time.Millisecond, 150*time.Millisecond)
 		l, _ := nodes.process(t, redlock.Config{}, 0)
-		must(testutil.Lock(t, l, "k").DetachFor(t.Context(), time.Hour))
+		testutil.Must(t, errorOf(testutil.Lock(t, l, "k").DetachFor(t.Context(), time.Hour)))
 		if err := l.Close(); err != nil {
 			t.Error(err)
 		}
@@ -395,7 +395,7 @@ func TestReturnAllowsForAFastClock(t *testing.T) {
 		l, links := nodes.process(t, redlock.Config{}, 0)
 		ticket := must(testutil.Lock(t, l, "k").DetachFor(t.Context(), 2*time.Second))
 		synctest.Wait() // until every node has the ticket
-		lease := must(l.Resume(t.Context(), ticket))
+		lease := mustResume(t, l, ticket)
 		synctest.Wait()
 		links[1].SetFault(memory.Hung)
 		links[2].SetFault(memory.Cut)
@@ -415,7 +415,7 @@ func TestReturnDoesNotWaitForAnExpiredTicket(t *testing.T) {
 		links[1].SetFault(memory.Cut)
 		ticket := must(testutil.Lock(t, l, "k").DetachFor(t.Context(), time.Second))
 		synctest.Wait()
-		lease := must(l.Resume(t.Context(), ticket))
+		lease := mustResume(t, l, ticket)
 		time.Sleep(2 * time.Second)
 		links[2].SetFault(memory.Cut)
 		time.AfterFunc(time.Second, func() { links[2].SetFault(memory.Healthy) })

@@ -302,7 +302,7 @@ func TestGivingUpLeavesTheQueue(t *testing.T) {
 		}
 		time.Sleep(3 * time.Second)
 		mustUnlock(t, lease)
-		must(holder.TryLock(t.Context(), "k"))
+		mustTryLock(t, holder, "k")
 	})
 }
 

@@ -208,31 +208,47 @@ func TestClusterDialIsNotOutvoted(t *testing.T) {
 	})
 }
 
-// A hung master is also one of the cluster's servers. Giving up on it costs one more handshake, rather
-// than one with every other server.
-func TestHungClusterServerIsReplacedByOne(t *testing.T) {
-	most := int64(0)
-	for range 40 { // The hung server is not always among the first three.
-		synctest.Test(t, func(t *testing.T) {
-			var s servers
-			addrs := []string{"old:6379"}
-			for i := range mostLearned - 1 {
-				addrs = append(addrs, fmt.Sprint("server:", i))
-				s.add(t, addrs[i+1], assignsSlotsTo("old"))
+// Giving up on one of the cluster's servers costs one more handshake, rather than one with every other
+// server, or one after every retry.
+func TestClusterServerIsReplacedByOne(t *testing.T) {
+	for name, c := range map[string]struct {
+		master  string // It hangs.
+		refuses bool   // whether the server "bad" refuses connections
+	}{
+		"hung master": {master: "bad"},
+		"dead server": {master: "busy", refuses: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			most := int64(0)
+			for range 40 { // The bad server is not always among the first three.
+				synctest.Test(t, func(t *testing.T) {
+					var s servers
+					addrs := []string{"bad:6379"}
+					for i := range mostLearned - 1 {
+						addrs = append(addrs, fmt.Sprint("server:", i))
+						s.add(t, addrs[i+1], assignsSlotsTo(c.master))
+					}
+
+					var opened atomic.Int64
+					o := s.options()
+					dial := o.Dialer
+					o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+						opened.Add(1)
+						return dial(ctx, network, addr)
+					}
+					o = slowTo(o, map[string]time.Duration{c.master + ":6379": time.Hour})
+					if c.refuses {
+						o = refusing(o, "bad:6379")
+					}
+
+					_ = dialFor(t, Cluster(o, addrs)[0], 10*time.Second)
+					most = max(most, opened.Load())
+				})
 			}
-			var opened atomic.Int64
-			o := s.options()
-			dial := o.Dialer
-			o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
-				opened.Add(1)
-				return dial(ctx, network, addr)
+			if most > askAtOnce {
+				t.Errorf("one dial opened %d connections, want at most %d", most, askAtOnce)
 			}
-			_ = dialFor(t, Cluster(slowTo(o, map[string]time.Duration{"old:6379": time.Hour}), addrs)[0], 10*time.Second)
-			most = max(most, opened.Load())
 		})
-	}
-	if most > askAtOnce {
-		t.Errorf("one dial opened %d connections, want at most %d", most, askAtOnce)
 	}
 }
 
@@ -290,34 +306,6 @@ func TestDialIgnoresOneRevertedSentinel(t *testing.T) {
 			t.Errorf("after %v: %v", took, err)
 		}
 	})
-}
-
-// A server that keeps failing is replaced once, not after every retry.
-func TestDeadClusterServerIsReplacedByOne(t *testing.T) {
-	most := int64(0)
-	for range 40 {
-		synctest.Test(t, func(t *testing.T) {
-			var s servers
-			addrs := []string{"dead:6379"}
-			for i := range mostLearned - 1 {
-				addrs = append(addrs, fmt.Sprint("server:", i))
-				s.add(t, addrs[i+1], assignsSlotsTo("busy"))
-			}
-			var opened atomic.Int64
-			o := s.options()
-			dial := o.Dialer
-			o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
-				opened.Add(1)
-				return dial(ctx, network, addr)
-			}
-			o = refusing(slowTo(o, map[string]time.Duration{"busy:6379": time.Hour}), "dead:6379")
-			_ = dialFor(t, Cluster(o, addrs)[0], 10*time.Second)
-			most = max(most, opened.Load())
-		})
-	}
-	if most > askAtOnce {
-		t.Errorf("one dial opened %d connections, want at most %d", most, askAtOnce)
-	}
 }
 
 // A Sentinel that was slow but has answered is no longer silent.

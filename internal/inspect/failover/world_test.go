@@ -19,6 +19,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/inherited"
 	"github.com/quorumlock/quorumlock/internal/inspect/sentinel"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -239,7 +240,7 @@ func (w *world) startUsers(longLeases int, gap time.Duration) *users {
 	for i := range longLeases {
 		held.Add(1)
 		u.running.Go(func() { u.hold(ctx, i, sync.OnceFunc(held.Done)) })
-		time.Sleep(redlock.DefaultTTL / 3 / time.Duration(longLeases)) // Spread the renewals evenly over time.
+		time.Sleep(protocol.RenewalInterval(redlock.DefaultTTL) / time.Duration(longLeases)) // Spread the renewals evenly over time.
 	}
 	held.Wait()
 	u.every(ctx, gap, u.request)

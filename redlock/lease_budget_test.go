@@ -30,6 +30,24 @@ func TestLocksLeftToExpireShareABudget(t *testing.T) {
 	})
 }
 
+// A permit is freed if no lease is waiting for it, so the budget recovers after a busy period.
+func TestBudgetFreesUnusedPermits(t *testing.T) {
+	withLongExpiryOn(t, 1, func(s longScene) {
+		busy := holdEvenly(s.T, s.locker, 20)
+		time.Sleep(3 * time.Second) // Their renewals use every permit.
+		for _, lease := range busy {
+			mustUnlock(s.T, lease)
+		}
+		time.Sleep(2 * time.Second)
+
+		testutil.Lock(s, s.locker, "k")
+		time.Sleep(time.Second / 2) // The expiry has been stored.
+		if sent := s.paths[0].commandsDuring(func() { time.Sleep(10 * time.Second) }); sent < 9 {
+			s.Errorf("got %d commands in 10 s, want a renewal every second", sent)
+		}
+	})
+}
+
 // A lease that waits long for its next renewal does not keep its own process from a key that was freed.
 func TestUnrenewedLeaseDoesNotBlockItsProcess(t *testing.T) {
 	withLongExpiryOn(t, 1, func(s longScene) {

@@ -1,11 +1,15 @@
 package redlock_test
 
 import (
+	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 )
+
+// This file tests the package as a whole: what it imports, and how its files are named.
 
 const ownModule = "github.com/quorumlock/quorumlock"
 
@@ -40,6 +44,29 @@ func TestImportsOfTests(t *testing.T) {
 	for _, module := range slices.Compact(slices.Sorted(strings.FieldsSeq(string(out)))) {
 		if !slices.Contains(allowed, module) {
 			t.Errorf("the tests of a public package depend on %s, which would appear in every user's go.sum", module)
+		}
+	}
+}
+
+// A test file is named after a source file, or belongs to one of the families that CONTRIBUTING.md describes.
+// The header of harness_test.go lists the other harness files.
+func TestNamesOfTestFiles(t *testing.T) {
+	files := must(filepath.Glob("*_test.go"))
+	header, _, _ := strings.Cut(string(must(os.ReadFile("harness_test.go"))), "\nfunc ")
+
+	for _, file := range files {
+		subject := strings.TrimSuffix(file, "_test.go")
+		family, _, _ := strings.Cut(subject, "_")
+		switch family {
+		case "safety", "node", "example":
+		case "harness":
+			if subject != family && !strings.Contains(header, file) {
+				t.Errorf("the header of harness_test.go does not list %s", file)
+			}
+		default:
+			if _, err := os.Stat(subject + ".go"); err != nil {
+				t.Errorf("%s matches no source file: %v", file, err)
+			}
 		}
 	}
 }

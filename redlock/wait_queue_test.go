@@ -21,6 +21,31 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
+// Callers in one process get a key in the order of their calls.
+func TestCallersAreServedInOrder(t *testing.T) {
+	inEachSetup(t, bothModes(3), func(t *testing.T, setup lockSetup) {
+		l := redlocktest.Start(t, setup.nodes).Locker(setup.cfg)
+		first := testutil.Lock(t, l, "k")
+
+		var served string // guarded by the lock under test
+		var all sync.WaitGroup
+		for _, caller := range "abcde" {
+			all.Go(func() {
+				lease := testutil.Lock(t, l, "k")
+				served += string(caller)
+				mustUnlock(t, lease)
+			})
+			synctest.Wait()
+		}
+		mustUnlock(t, first)
+		all.Wait()
+
+		if served != "abcde" {
+			t.Errorf("got the order %s, want abcde", served)
+		}
+	})
+}
+
 // A waiting process is notified when the key is released, and holds the key two round trips later,
 // without any backoff.
 func TestWaitingProcessIsNotified(t *testing.T) {

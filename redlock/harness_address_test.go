@@ -1,6 +1,7 @@
 package redlock_test
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net"
@@ -26,6 +27,7 @@ var defaultWait = schema.RestartWait(redlock.DefaultMaxTTL)
 
 // withSpareServer runs test in fake time on the initialized nodes a, b and c, beside the empty server x.
 func withSpareServer(t *testing.T, test func(*testing.T, *addressBook)) {
+	defer testutil.ClearPools() // A Check waits for its connection while the sender hangs up on a superseded server.
 	synctest.Test(t, func(t *testing.T) {
 		book := newAddressBook(t, "abcx")
 		book.initialize(abc...)
@@ -38,7 +40,7 @@ func withSpareServer(t *testing.T, test func(*testing.T, *addressBook)) {
 type addressBook struct {
 	t       *testing.T
 	servers testutil.Servers
-	trips   map[byte]time.Duration // each server's round-trip time for new processes; 0 unless set
+	trips   map[byte]time.Duration // each server's round-trip time for new processes; 1 ms unless set
 
 	mu      sync.Mutex // guards the fields below
 	entries map[string]byte
@@ -91,8 +93,9 @@ type bookProcess struct {
 func (b *addressBook) process(cfg redlock.Config, hosts ...string) bookProcess {
 	links := make(map[byte]*memory.Link)
 	for name := range b.servers {
+		trip := cmp.Or(b.trips[name], time.Millisecond)
 		links[name] = &memory.Link{}
-		links[name].Slow(b.trips[name]/2, b.trips[name])
+		links[name].Slow(trip/2, trip)
 	}
 	dial := func(ctx context.Context, network, addr string) (net.Conn, error) {
 		name := b.resolve(addr)

@@ -23,6 +23,7 @@ import (
 	"github.com/redis/go-redis/v9/logging"
 
 	"github.com/quorumlock/quorumlock/internal/inherited"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 var (
@@ -46,13 +47,10 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// inBubble runs one simulation in fake time, and then clears all sync.Pools. go-redis pools the
-// timers of callers that wait for a connection, and reusing a timer from another bubble crashes the
-// process.
+// inBubble runs one simulation in fake time.
 func inBubble(t *testing.T, simulation func(*testing.T)) {
 	synctest.Test(t, simulation)
-	runtime.GC()
-	runtime.GC() // the first collection only moves pooled items to the victim cache
+	testutil.ClearPools()
 }
 
 // The kinds of simulations.

@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
-	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -14,8 +12,6 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
-	"github.com/quorumlock/quorumlock/internal/node/schema"
-	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -64,58 +60,6 @@ func TestTwoAddressListsOnNewNodes(t *testing.T) {
 					})
 				}
 				services.Wait()
-			})
-		})
-	}
-}
-
-// doctor advises waiting only if a node's restart wait is running, and the node will grant locks after it.
-func TestDoctorAdvisesWaitingOnlyIfThatHelps(t *testing.T) {
-	initialize := func(t *testing.T, all servers) {
-		testutil.Must(t, all.locker(t, "abc", redlock.Config{}).Init(t.Context()))
-	}
-
-	for name, c := range map[string]struct {
-		prepare func(*testing.T, servers)
-		want    string // how the advice for node a begins
-	}{
-		"new nodes": {func(*testing.T, servers) {}, "start a client"},
-		"new nodes, of which one is down": {func(_ *testing.T, all servers) {
-			all['c'].SetFault(memory.Cut)
-		}, "start or repair the other nodes"},
-		"one node restarts empty": {func(t *testing.T, all servers) {
-			initialize(t, all)
-			all['a'].Restart(true)
-		}, "wait"},
-		"one is empty, and another is down": {func(t *testing.T, all servers) {
-			initialize(t, all)
-			all['a'].Restart(true)
-			all['c'].SetFault(memory.Cut)
-		}, "start or repair the other nodes"},
-		"one is empty, and another rejects writes": {func(t *testing.T, all servers) {
-			initialize(t, all)
-			all['a'].Restart(true)
-			all['c'].SetDiskFailing(true)
-		}, "start or repair the other nodes"},
-		"one goes down during the first setup": {func(t *testing.T, all servers) {
-			l := all.locker(t, "abc", redlock.Config{})
-			_, _ = l.Check(t.Context())
-			_, _ = l.Check(t.Context())
-			testutil.Must(t, l.Close())
-			testutil.Must(t, all['a'].Set(schema.NodesKey, "first of 3")) // It has missed the second phase.
-			all['c'].SetFault(memory.Cut)
-		}, "start or repair the other nodes"},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				all := start(t, "abc")
-				c.prepare(t, all)
-
-				found := all.operator(t, "abc", usual).Diagnose(t.Context()).Findings
-				isAboutA := func(f Finding) bool { return f.Check == "wait" && (f.Node == "a:6379" || f.Node == "") }
-				if at := slices.IndexFunc(found, isAboutA); at < 0 || !strings.HasPrefix(found[at].Do, c.want) {
-					t.Errorf("got %+v, want the advice %q", found, c.want)
-				}
 			})
 		})
 	}

@@ -201,17 +201,38 @@ func TestPull(t *testing.T) {
 	t.Setenv("DOCKER_CONFIG", dir)
 	t.Setenv("HOME", dir)
 
-	for _, path := range []string{os.Getenv("PATH"), ""} {
-		t.Setenv("PATH", path)
-		engine := &fakeEngine{exits: true}
+	for _, c := range []struct{ path, image, user string }{
+		{os.Getenv("PATH"), "images.test/redis:8", "dev"},
+		{"", "images.test/redis:8", "dev"},
+		{"", "redis:8", "dev"},
+		{"", "acme/redis:8", "dev"},
+		{"", "other.test/redis:8", ""},
+		{"", "localhost/redis:8", ""},
+	} {
+		t.Setenv("PATH", c.path)
+		engine := &fakeEngine{exits: true, info: `{"IndexServerAddress": "images.test"}`}
 		engine.serve(t)
+		t.Setenv("QUORUMLOCK_REDIS_IMAGE", c.image)
 
 		var log strings.Builder
 		_, err := Start(t.Context(), Spec{Kind: Docker, Nodes: 3, Progress: func(format string, args ...any) { fmt.Fprintf(&log, format, args...) }})
 		engine.mu.Lock()
-		if !slices.Equal(engine.pulls, []string{"dev"}) || !strings.Contains(log.String(), "Pull complete") {
-			t.Errorf("PATH=%s: got pulls by %q, the progress %q, and %v", path, engine.pulls, &log, err)
+		if !slices.Equal(engine.pulls, []string{c.user}) || !strings.Contains(log.String(), "Pull complete") {
+			t.Errorf("%+v: got pulls by %q, the progress %q, and %v", c, engine.pulls, &log, err)
 		}
 		engine.mu.Unlock()
+	}
+}
+
+// Falling back would test another Redis than the one that the user has named.
+func TestFailedPullDoesNotFallBack(t *testing.T) {
+	(&fakeEngine{}).serve(t)
+	dir := t.TempDir()
+	t.Setenv("PATH", dir)
+	testutil.Must(t, os.WriteFile(filepath.Join(dir, "docker"), []byte("#!/bin/sh\necho no such image >&2\nexit 1\n"), 0o700))
+
+	_, err := Start(t.Context(), Spec{Kind: Docker, Nodes: 1, Optional: true})
+	if _, fallsBack := errors.AsType[*NoContainersError](err); fallsBack || !strings.Contains(fmt.Sprint(err), "no such image") {
+		t.Errorf("got %v, and fallsBack is %t", err, fallsBack)
 	}
 }

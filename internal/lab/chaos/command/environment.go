@@ -111,7 +111,7 @@ func (c *run) usedTestCache() bool {
 func (c *run) requirements() string {
 	replicas := "no Config.Replicas (for 2 replicas, pass --nodes sentinel)"
 	if n := c.Nodes.Replicas(); n > 0 {
-		replicas = fmt.Sprintf("a Config.Replicas of %d", n)
+		replicas = fmt.Sprintf("a Config.Replicas of %d (in Plain mode, unset $%s)", n, access.ReplicasVariable)
 	}
 
 	deployment := "no Config.Deployment (or pass --deployment)"

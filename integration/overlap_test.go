@@ -235,7 +235,7 @@ func TestOverlappingCallsWithKilledContainers(t *testing.T) {
 
 func TestOverlappingCallsInAFailover(t *testing.T) {
 	testutil.Slow(t)
-	overlapInBothModes(t, func(t *testing.T, o *overlap) { o.throughFault(testbed.Sentinel, "kill:1@0s+8s") })
+	overlapInBothModes(t, func(t *testing.T, o *overlap) { o.throughFault(testbed.Sentinel, "kill:1@0s+50s") })
 }
 
 func TestOverlappingCallsInASlotMigration(t *testing.T) {
@@ -267,10 +267,18 @@ func (o *overlap) throughFault(layout testbed.Layout, text string) {
 	plan, err := bed.Plan([]testbed.Fault{fault}, time.Minute, 1)
 	testutil.Must(t, err)
 	o.through(func() {
-		testutil.Must(t, bed.Inject(t.Context(), plan, nil, func(done testbed.Injection) {
+		// Sentinels may need several elections, so a killed master stays down until it has been replaced.
+		ctx, endFault := context.WithCancel(t.Context())
+		defer endFault()
+
+		testutil.Must(t, bed.Inject(ctx, plan, nil, func(done testbed.Injection) {
+			if !done.Replaced.IsZero() {
+				endFault()
+			}
 			if layout == testbed.Sentinel && !done.Over.IsZero() && done.Promoted.IsZero() {
 				t.Error("there was no failover")
 			}
 		}))
+		testutil.Must(t, bed.Settle(t.Context()))
 	})
 }

@@ -188,7 +188,7 @@ func TestOverlappingCallsBehindTwemproxy(t *testing.T) {
 
 func TestOverlappingCallsWithTLSAndRenewedCredentials(t *testing.T) {
 	overlapInBothModes(t, func(t *testing.T, o *overlap) {
-		files, port, signer := filepath.Join(t.TempDir(), "node"), freePort(t), newAuthority(t)
+		files, port, signer := filepath.Join(t.TempDir(), "node"), testutil.FreePort(t), newAuthority(t)
 		signer.issue(t, files)
 		n := start(t, testbed.Spec{Nodes: 1, Args: []string{
 			"--tls-port", port, "--tls-auth-clients", "no", "--tls-cert-file", files + ".crt", "--tls-key-file", files + ".key",

@@ -94,7 +94,7 @@ func TestPlainAuthenticates(t *testing.T) {
 
 // runTwemproxy shards keys over the bed's servers, and returns the proxy's address.
 func runTwemproxy(t *testing.T, bed *testbed.Bed, password string) string {
-	addr := unusedLocalAddr(t)
+	addr := testutil.FreeAddr(t)
 	config := "locks:\n  listen: " + addr + "\n  redis: true\n"
 	if password != "" {
 		config += "  redis_auth: " + password + "\n"
@@ -104,14 +104,14 @@ func runTwemproxy(t *testing.T, bed *testbed.Bed, password string) string {
 		config += fmt.Sprintf("   - %s:1 shard%d\n", n.Origin, i)
 	}
 
-	statsHost, statsPort, _ := net.SplitHostPort(unusedLocalAddr(t))
+	statsHost, statsPort, _ := net.SplitHostPort(testutil.FreeAddr(t))
 	runProxyProgram(t, addr, config, "nutcracker", "-o", "/dev/stderr", "-a", statsHost, "-s", statsPort, "-c")
 	return addr
 }
 
 // runHAProxy forwards connections to a server, and returns the proxy's address.
 func runHAProxy(t *testing.T, server string) string {
-	addr := unusedLocalAddr(t)
+	addr := testutil.FreeAddr(t)
 	config := fmt.Sprintf(`global
   maxconn 100
 listen locks
@@ -153,5 +153,3 @@ func runProxyProgram(t *testing.T, addr, config, program string, args ...string)
 		return err == nil && conn.Close() == nil
 	})
 }
-
-func unusedLocalAddr(t *testing.T) string { return "127.0.0.1:" + freePort(t) }

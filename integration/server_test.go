@@ -17,6 +17,7 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -115,12 +116,7 @@ func TestTLS(t *testing.T) {
 	trust(t, filepath.Join(dir, "ca.crt"), signer)
 	roots := x509.NewCertPool()
 	roots.AddCert(signer.Leaf)
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, port, _ := net.SplitHostPort(listener.Addr().String())
-	listener.Close()
+	port := testutil.FreePort(t)
 	c := start(t, testbed.Spec{Nodes: 1, Args: []string{
 		"--tls-port", port, "--tls-auth-clients", "yes", "--tls-ca-cert-file", filepath.Join(dir, "ca.crt"),
 		"--tls-cert-file", filepath.Join(dir, "node.crt"), "--tls-key-file", filepath.Join(dir, "node.key"),

@@ -6,7 +6,6 @@ import (
 	"bufio"
 	"bytes"
 	"io"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -14,6 +13,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // The service in the guide passes the guide's tests and prints the output shown there. On SIGTERM it
@@ -26,12 +27,7 @@ func TestGuide(t *testing.T) {
 		t.Skip(err)
 	}
 	_, own := startReadersNodes(t)
-	free, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	free.Close()
-	guide := strings.ReplaceAll(own(read(t, "../../docs/guide.md")), "127.0.0.1:8080", free.Addr().String())
+	guide := strings.ReplaceAll(own(read(t, "../../docs/guide.md")), "127.0.0.1:8080", testutil.FreeAddr(t))
 
 	dir := t.TempDir()
 	var files []string

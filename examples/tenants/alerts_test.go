@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -70,7 +71,7 @@ func (c *cluster) monitor(minute time.Duration, targets map[string]string) monit
 	for job, addr := range targets {
 		config += fmt.Sprintf("  - {job_name: %s, static_configs: [{targets: [%q]}]}\n", job, addr)
 	}
-	m, dir := monitor{c.t, freeAddr(c.t)}, c.t.TempDir()
+	m, dir := monitor{c.t, testutil.FreeAddr(c.t)}, c.t.TempDir()
 	must(c.t, os.WriteFile(filepath.Join(dir, "alerts.yml"), []byte(scaled), 0o600))
 	must(c.t, os.WriteFile(filepath.Join(dir, "prometheus.yml"), []byte(config), 0o600))
 	c.start("prometheus", "--config.file", filepath.Join(dir, "prometheus.yml"), "--storage.tsdb.path", filepath.Join(dir, "data"), "--web.listen-address", m.addr)
@@ -102,7 +103,7 @@ func TestOutagePages(t *testing.T) {
 		minute = time.Minute
 	}
 	all := []string{"elect", "lock", "spread"}
-	targets := map[string]string{"elect": freeAddr(t), "lock": freeAddr(t), "spread": c.replica().addr}
+	targets := map[string]string{"elect": testutil.FreeAddr(t), "lock": testutil.FreeAddr(t), "spread": c.replica().addr}
 	for _, kind := range all[:2] {
 		c.start(os.Args[0], kind, targets[kind], c.ttl.String())
 	}

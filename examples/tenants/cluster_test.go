@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/inherited"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -73,7 +74,7 @@ func newCluster(t *testing.T, shortTTL time.Duration, programs ...string) *clust
 	}
 	must(t, os.WriteFile(c.db.list, []byte(strings.Join(names, "\n")), 0o600))
 	for range 3 {
-		addr := freeAddr(t)
+		addr := testutil.FreeAddr(t)
 		_, port, _ := net.SplitHostPort(addr)
 		c.addrs = append(c.addrs, addr)
 		c.servers = append(c.servers, c.start("redis-server", "--bind", "127.0.0.1", "--port", port, "--save", "", "--dir", t.TempDir()))
@@ -108,7 +109,7 @@ type replica struct {
 }
 
 func (c *cluster) replica(args ...string) replica {
-	addr := freeAddr(c.t)
+	addr := testutil.FreeAddr(c.t)
 	usual := []string{"spread", "-addr", addr, "-ttl", c.ttl.String(), "-tenants", c.db.list, "-journals", c.db.dir}
 	return replica{c.start(os.Args[0], append(usual, args...)...), addr}
 }
@@ -118,13 +119,6 @@ func (c *cluster) signalMajority(s syscall.Signal) {
 	for _, server := range c.servers[:2] {
 		must(c.t, server.Process.Signal(s))
 	}
-}
-
-func freeAddr(t *testing.T) string {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
-	defer listener.Close()
-	return listener.Addr().String()
 }
 
 var client = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 100}, Timeout: time.Minute}

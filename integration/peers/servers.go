@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/integration/peers/benchrun"
+	"github.com/quorumlock/quorumlock/internal/freeport"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -142,7 +143,7 @@ func (p *programs) ProcessorTime() (cpu time.Duration) {
 func freePorts(count int) ([]string, error) {
 	var ports []string
 	for range count {
-		port, err := testbed.FreePort()
+		port, err := freeport.Take()
 		if err != nil {
 			return nil, err
 		}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
+	"github.com/quorumlock/quorumlock/internal/freeport"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -234,7 +235,7 @@ func TestNewMasterDiesAndReturns(t *testing.T) {
 
 // slowLink returns the port of a proxy to addr, which limits addr to sending rate bytes per second.
 func (w *world) slowLink(addr string, rate int) int {
-	port, err := testbed.FreePort()
+	port, err := freeport.Take()
 	if err != nil {
 		w.Fatal(err)
 	}

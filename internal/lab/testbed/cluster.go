@@ -10,6 +10,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/freeport"
 	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
@@ -61,7 +62,7 @@ func (b builder) cluster(ctx context.Context) (shards []*shard, err error) {
 
 // withBus adds a free port for the cluster bus to a server's configuration.
 func withBus(s *Server, conf string) (string, error) {
-	bus, err := FreePort()
+	bus, err := freeport.Take()
 	if err != nil {
 		return "", err
 	}

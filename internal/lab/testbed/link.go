@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/freeport"
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
 	"github.com/quorumlock/quorumlock/internal/memory"
 )
@@ -37,7 +38,7 @@ func (n *Node) putProxy(t *tap.Tap) error {
 	if n.options.TLSConfig != nil || n.options.Network == "unix" {
 		return fmt.Errorf("%w: a proxy requires plain TCP, without TLS", ErrUnsupported)
 	}
-	port, err := FreePort()
+	port, err := freeport.Take()
 	if err != nil {
 		return err
 	}

@@ -6,6 +6,7 @@ import (
 	"net"
 	"sync"
 
+	"github.com/quorumlock/quorumlock/internal/freeport"
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
 )
 
@@ -42,12 +43,12 @@ func (n *network) expose(machine string, port int) (int, error) {
 	if n == nil {
 		return port, nil
 	}
-	public, err := FreePort()
+	public, err := freeport.Take()
 	if err != nil {
 		return 0, err
 	}
 
-	// A server that is starting may have briefly inherited FreePort's socket.
+	// A server that is starting may have briefly inherited the socket that probed the port.
 	var listener net.Listener
 	err = retryPort(n.ctx, func() (err error) {
 		listener, err = net.Listen("tcp", localAddr(public))

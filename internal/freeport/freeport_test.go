@@ -1,4 +1,4 @@
-package testbed
+package freeport
 
 import (
 	"net"
@@ -9,7 +9,7 @@ import (
 func TestPortsOfTwoProcessesDiffer(t *testing.T) {
 	taken := map[int]bool{}
 	for range 2 {
-		a := portAllocator{claims: map[int]net.PacketConn{}}
+		a := allocator{claims: map[int]net.PacketConn{}}
 		for range portsPerBlock + 1 {
 			port, err := a.take()
 			if err != nil || taken[port] {

@@ -273,7 +273,7 @@ func (o *overlap) throughFault(layout testbed.Layout, text string) {
 
 		testutil.Must(t, bed.Inject(ctx, plan, nil, func(done testbed.Injection) {
 			if !done.Replaced.IsZero() {
-				endFault()
+				time.AfterFunc(3*time.Second, endFault) // Let calls use the new master while the old one is down.
 			}
 			if layout == testbed.Sentinel && !done.Over.IsZero() && done.Promoted.IsZero() {
 				t.Error("there was no failover")

@@ -38,7 +38,7 @@ type machine struct {
 	process *testbed.Worker // nil if no server is running
 }
 
-// Ports are chosen below both package testbed's range and the ephemeral range, so that nothing else
+// Ports are chosen below both package freeport's range and the ephemeral range, so that nothing else
 // takes a port while its server is down.
 var (
 	firstPort  = rand.IntN(8000)

@@ -36,7 +36,8 @@ func TestReport(t *testing.T) {
 	r.Write([]byte("make says "))
 	r.Write([]byte("hello\n"))
 	for _, short := range []string{"-test.short=true", "-test.short=false"} {
-		cmd := exec.Command("go", "tool", "test2json", "-p", modulePrefix+"sample", os.Args[0], "-test.v=test2json", short)
+		// Unlike go tool, go run reuses the standard library that was compiled for this test.
+		cmd := exec.Command("go", "run", "cmd/test2json", "-p", modulePrefix+"sample", os.Args[0], "-test.v=test2json", short)
 		cmd.Env, cmd.Stdout = append(os.Environ(), sampleVariable+"=1", "QUORUMLOCK_SLOW_TESTS="), r
 		if err := cmd.Run(); err == nil {
 			t.Fatal("the sample tests passed")

@@ -330,11 +330,7 @@ func (client) FailOver(context.Context) error                 { return nil }
 // A fault pauses or kills a client.
 func TestFaultsOfClients(t *testing.T) {
 	c, w := start(t, Spec{Kind: Embedded, Nodes: 1}), work(t, "work")
-	plan, err := c.Plan(parse(t, "pause:holder@0s+100ms", "kill:client@150ms"), time.Second, 1)
-	if err != nil {
-		t.Fatal(err)
-	}
-	err = c.Inject(t.Context(), plan, client{w}, func(i Injection) {
+	observe := func(i Injection) {
 		switch {
 		case i.Client != w.Name:
 			t.Errorf("got client %q", i.Client)
@@ -345,9 +341,17 @@ func TestFaultsOfClients(t *testing.T) {
 				t.Errorf("got %q after the pause", got)
 			}
 		}
-	})
-	if err != nil {
-		t.Error(err)
+	}
+
+	// Inject the faults separately, so that the worker replies before it is killed.
+	for _, fault := range []string{"pause:holder@0s+100ms", "kill:client@0s"} {
+		plan, err := c.Plan(parse(t, fault), time.Second, 1)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := c.Inject(t.Context(), plan, client{w}, observe); err != nil {
+			t.Error(err)
+		}
 	}
 	if err := w.Wait(); err != nil || w.cmd.ProcessState.Success() {
 		t.Errorf("got %v (%v), want a killed worker and no error", err, w.cmd.ProcessState)

@@ -107,7 +107,7 @@ func play(t *testing.T, cfg chaos.Config) *chaos.Report {
 		t.Logf("%-4s %-12s %s %v", r.Outcome, r.Name, r.Saw, r.Problems)
 	}
 	if report.Verdict.Outcome != history.Pass {
-		t.Errorf("got the verdict %s", report.Verdict.Outcome)
+		t.Errorf("got the verdict %s (troubles: %q; stalls: %v)", report.Verdict.Outcome, report.Verdict.Why, report.History.Stalls)
 	}
 	return report
 }

@@ -83,6 +83,15 @@ func TestCheck(t *testing.T) {
 			h.Attempts[3].Ended = 171 * ms
 			h.Stalls = []Stall{{Process: 2, Span: Span{150 * ms, 170 * ms}}}
 		}, []string{"notice"}},
+		{"the only loss, noticed in time despite a stall", func(h *History) {
+			h.Need = map[string]int{"notice": 1}
+			h.Stalls = []Stall{{Process: 1, Span: Span{150 * ms, 170 * ms}}}
+		}, nil},
+		{"the only loss, noticed late because of a stall", func(h *History) {
+			h.Need = map[string]int{"notice": 1}
+			h.Attempts[3].Ended = 171 * ms
+			h.Stalls = []Stall{{Process: 1, Span: Span{150 * ms, 170 * ms}}}
+		}, []string{"notice"}},
 		{"a lease without a majority", func(h *History) { h.Add(held(1, 1, 190*ms, 195*ms, "c")) }, []string{"outage"}},
 		{"a lease handed on without a majority", func(h *History) {
 			a := held(1, 5, 170*ms, 175*ms, "a")

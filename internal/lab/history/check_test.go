@@ -87,7 +87,7 @@ func TestCheck(t *testing.T) {
 			h.Need = map[string]int{"notice": 1}
 			h.Stalls = []Stall{{Process: 1, Span: Span{150 * ms, 170 * ms}}}
 		}, nil},
-		{"the only loss, noticed late because of a stall", func(h *History) {
+		{"too few samples, because a stall excuses the only loss", func(h *History) {
 			h.Need = map[string]int{"notice": 1}
 			h.Attempts[3].Ended = 171 * ms
 			h.Stalls = []Stall{{Process: 1, Span: Span{150 * ms, 170 * ms}}}

@@ -46,7 +46,8 @@ local function node_refusal(owner, proposal, options)
   elseif options.held and (now > options.deadline or redis.call('EXISTS', options.tombstone) == 1) then
     return 0
   elseif now < ready and not options.held then
-    -- This applies to a resume too, because the node may have lost the record of the ticket's use.
+    -- The node is in its restart wait (R6). This applies to a resume too, because the node may have
+    -- lost the record of the ticket's use.
     return 'new'
   elseif proposal > 1 and now_ticks > proposal + max_ahead then
     return 'ahead'

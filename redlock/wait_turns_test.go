@@ -276,19 +276,29 @@ func TestPlainCallWithLittleTime(t *testing.T) {
 }
 
 // A distant process loses every race for a free key to nearby ones, which must therefore leave it alone.
+//
+// The process backs off at random for up to four round trips. If its longest pause comes just before it is
+// next, a call exceeds MaxWait, which ends about one run in a thousand early. The test therefore takes a median.
 func TestDistantPlainProcessGetsATurn(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const ms = time.Millisecond
-		nodes := startNodes(t, 1)
-		distant, _ := nodes.process(t, plain, 125*ms)
-		mustUnlock(t, testutil.Lock(t, distant, "connect"))
-		nearby := make(chan []int)
-		go func() { nearby <- demand{1, 50 * ms, 0}.share(t, nodes, 6, ms, 20*time.Second) }()
-		if locks := (demand{1, 50 * ms, 0}).run(t, distant.WithMaxWait(4*time.Second), 20*time.Second); locks < 5 {
-			t.Errorf("got %d locks", locks)
-		}
-		t.Log(<-nearby)
-	})
+	const ms, runs = time.Millisecond, 5
+	busy := demand{1, 50 * ms, 0}
+	var locks []int
+	for range runs {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := startNodes(t, 1)
+			distant, _ := nodes.process(t, plain, 125*ms)
+			mustUnlock(t, testutil.Lock(t, distant, "connect"))
+			nearby := make(chan []int)
+			go func() { nearby <- busy.share(t, nodes, 6, ms, 20*time.Second) }()
+			locks = append(locks, busy.run(t, distant.WithMaxWait(4*time.Second), 20*time.Second))
+			t.Log(<-nearby)
+		})
+	}
+
+	slices.Sort(locks)
+	if locks[runs/2] < 6 {
+		t.Errorf("got %v locks, want a median of at least 6", locks)
+	}
 }
 
 // Waiting costs few commands, whether or not another process has waited longer, and still names the holder.

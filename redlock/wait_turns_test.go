@@ -277,10 +277,11 @@ func TestPlainCallWithLittleTime(t *testing.T) {
 
 // A distant process loses every race for a free key to nearby ones, which must therefore leave it alone.
 //
-// The process backs off at random for up to four round trips. If its longest pause comes just before it is
-// next, a call exceeds MaxWait, which ends about one run in a thousand early. The test therefore takes a median.
+// The process backs off at random for several round trips, and for longer after it has deferred. If a long
+// pause comes just before it is next, the call exceeds MaxWait. That ends about one run in a thousand early,
+// so one of the runs may fall short.
 func TestDistantPlainProcessGetsATurn(t *testing.T) {
-	const ms, runs = time.Millisecond, 5
+	const ms, runs = time.Millisecond, 10
 	busy := demand{1, 50 * ms, 0}
 	var locks []int
 	for range runs {
@@ -296,8 +297,8 @@ func TestDistantPlainProcessGetsATurn(t *testing.T) {
 	}
 
 	slices.Sort(locks)
-	if locks[runs/2] < 6 {
-		t.Errorf("got %v locks, want a median of at least 6", locks)
+	if secondFewest := locks[1]; secondFewest < 5 {
+		t.Errorf("got %v locks, want at least 5 in all runs but one", locks)
 	}
 }
 

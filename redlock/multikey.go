@@ -22,7 +22,7 @@ func (l *Locker) LockAll(ctx context.Context, keys ...string) (*Lease, error) {
 	target := l.keySet(keys)
 	w := l.newLockOptions()
 	if len(target.keys) > 1 {
-		w.strategy = (*call).waitForSet
+		w.strategy = setStrategy
 	}
 	return l.acquire(ctx, target, w)
 }

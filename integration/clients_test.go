@@ -54,7 +54,7 @@ func (s *site) restartClients() {
 		p := &process{site: s, number: i + 1, locker: dial(s.t, s.urls(), s.config), stop: stop}
 		p.callers.Go(func() { p.contend(ctx, "orders/short", 30*time.Millisecond) })
 		p.callers.Go(func() { p.contend(ctx, "orders/long", 2*shortTTL) })
-		p.callers.Go(func() { p.covet(ctx) })
+		p.callers.Go(func() { p.probeKeptKeys(ctx) })
 		s.clients.processes[i] = p
 		p.wantLock()
 	}
@@ -114,8 +114,8 @@ func (s *site) takeOver(key string, next *redlock.Lease) {
 	}
 }
 
-// covet keeps trying to lock the long-lived keys, and fails the test if it succeeds.
-func (p *process) covet(ctx context.Context) {
+// probeKeptKeys keeps trying to lock the long-lived keys, and fails the test if it succeeds.
+func (p *process) probeKeptKeys(ctx context.Context) {
 	s := p.site
 	for timing.Sleep(ctx, 500*time.Millisecond) {
 		for _, key := range s.keptKeys() {

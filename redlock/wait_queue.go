@@ -155,7 +155,7 @@ func (w *waiter) join() {
 	w.queue = q
 	q.waiters.pushBack(w)
 	if q.turns != nil {
-		q.hurryLocked(w)
+		q.shortenBackoffLocked(w)
 	}
 
 	// A semaphore may still have a free slot, so its holders are notified only after a round has

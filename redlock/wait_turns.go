@@ -84,9 +84,9 @@ func (q *localQueue) leastPatience() time.Duration {
 	return least
 }
 
-// hurryLocked makes a process that is deferring ask again in time for w, which has just joined the queue.
+// shortenBackoffLocked makes a process that is deferring retry in time for w, which has just joined the queue.
 // A process defers for at most half of a caller's patience; see [protocol.Turns.Claim].
-func (q *localQueue) hurryLocked(w *waiter) {
+func (q *localQueue) shortenBackoffLocked(w *waiter) {
 	if q.others != nil && q.turns.Defers() {
 		q.others.wait.RetryWithin(w.began, w.patience/2)
 		q.changed()

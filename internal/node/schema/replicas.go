@@ -3,7 +3,6 @@ package schema
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"github.com/redis/go-redis/v9"
 
@@ -30,11 +29,6 @@ func UnconfirmedError(have, syncing, replicas int) *nodeerr.Error {
 // far. It waits for want replicas, for up to half the client's timeout. It is meant for callers that bypass
 // the node's queue, such as operators. If want is 0, it returns 0 without asking the server.
 func Replicated(ctx context.Context, client *redis.Client, want int) (int, error) {
-	return ReplicatedWithin(ctx, client, want, client.Options().ReadTimeout/2)
-}
-
-// ReplicatedWithin is like [Replicated], but waits for up to limit.
-func ReplicatedWithin(ctx context.Context, client redis.Cmdable, want int, limit time.Duration) (int, error) {
 	if want == 0 {
 		return 0, nil
 	}
@@ -43,7 +37,7 @@ func ReplicatedWithin(ctx context.Context, client redis.Cmdable, want int, limit
 	// no net effect. The timeout is at least 1 ms, because 0 would block forever.
 	pipe := client.Pipeline()
 	pipe.Eval(ctx, TouchSource, nil)
-	wait := redis.NewIntCmd(ctx, "WAIT", want, max(1, limit.Milliseconds()))
+	wait := redis.NewIntCmd(ctx, "WAIT", want, max(1, (client.Options().ReadTimeout/2).Milliseconds()))
 	_ = pipe.Process(ctx, wait)
 
 	_, err := pipe.Exec(ctx)

@@ -2,9 +2,12 @@ package inspect
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -12,6 +15,8 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -60,6 +65,50 @@ func TestTwoAddressListsOnNewNodes(t *testing.T) {
 					})
 				}
 				services.Wait()
+			})
+		})
+	}
+}
+
+// problemsOf returns the problems that doctor finds.
+func problemsOf(t *testing.T, d *Deployment) []Finding {
+	return slices.DeleteFunc(d.Diagnose(t.Context()).Findings, func(f Finding) bool { return f.Level != Problem })
+}
+
+// If no deployment has most of the addresses, clients follow none of them. Doctor says so, and its advice joins them.
+func TestDoctorFindsSeparateDeployments(t *testing.T) {
+	for _, deployments := range []string{"a b c", "a b", "ab cd e", "ab cd"} {
+		t.Run(deployments, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				names := strings.ReplaceAll(deployments, " ", "")
+				all := start(t, names)
+				for own := range strings.FieldsSeq(deployments) {
+					testutil.Must(t, all.ready(t, own).Close())
+				}
+
+				l := all.locker(t, names, redlock.Config{})
+				if _, err := l.TryLock(t.Context(), "k"); !errors.Is(err, redlock.ErrNoQuorum) {
+					t.Fatalf("got %v from TryLock, want no quorum", err)
+				}
+				if _, err := l.Check(t.Context()); !errors.Is(err, redlock.ErrNoQuorum) {
+					t.Errorf("got %v from Check, want no quorum", err)
+				}
+				d := all.operator(t, names, usual)
+				if found := problemsOf(t, d); len(found) == 0 || found[0].Do != severalDeploymentsAdvice {
+					t.Errorf("got %+v, want the advice for several deployments", found)
+				}
+
+				testutil.Must(t, l.Close())
+				d.Close()
+				for _, server := range all {
+					server.Del(schema.MetaKey)
+					server.Del(schema.NodesKey)
+				}
+				testutil.Lock(t, all.locker(t, names, redlock.Config{}), "k")
+				time.Sleep(time.Second)
+				if found := problemsOf(t, all.operator(t, names, usual)); len(found) > 0 {
+					t.Errorf("got %+v after following the advice", found)
+				}
 			})
 		})
 	}

@@ -66,6 +66,9 @@ var (
 	errDeleted       = fmt.Errorf("%w: the key was deleted externally", ErrLost) // a cause; see whyNotRenewed
 )
 
+// errForeignValue replaces the description of a value that may be an application's secret.
+var errForeignValue = errors.New("the key contains another program's value")
+
 // errUnanswered is the cause when a lease expires before a majority has answered its renewal.
 var errUnanswered error = unansweredError{ErrNoQuorum}
 
@@ -233,6 +236,8 @@ func (l *Locker) errorOf(op, key string, f *failure) error {
 		switch r := f.replies[n.Index]; {
 		case r.Err != nil:
 			e.add(addr, l.hints.Explain(addr, r.Err))
+		case r.Vote == protocol.Refused && wasOverwritten(r):
+			e.add(addr, errForeignValue)
 		case r.Vote == protocol.Refused:
 			e.add(addr, l.newRefusal(r, key, now))
 		}

@@ -142,6 +142,11 @@ func (a *attempt) whyNotRenewed(round *protocol.Round) *failure {
 		return f
 	}
 
+	if f.nodes(wasOverwritten) != 0 && f.nodes(isForced) == 0 {
+		f.cause = errOverwritten
+		return f
+	}
+
 	f.cause = ErrLost
 	// A forced unlock, or a node that may have lost data, accounts for a missing key. Data loss cannot be
 	// detected in Plain mode, so in that mode we never claim that the key was deleted.
@@ -153,6 +158,14 @@ func (a *attempt) whyNotRenewed(round *protocol.Round) *failure {
 		}
 	}
 	return f
+}
+
+var errOverwritten = fmt.Errorf("%w: %s", ErrLost, whyOverwritten)
+
+// wasOverwritten reports whether a holder's request found another program's value in place of its owner.
+func wasOverwritten(r protocol.Reply) bool {
+	isOfGrant := r.Key != "" // Only a grant's refusal names its key.
+	return !isOfGrant && isForeign(r.Value)
 }
 
 var errFlushed = fmt.Errorf("%w: a node was flushed, and redlock init ended its restart wait early", ErrLost)

@@ -2,6 +2,7 @@ package redlock
 
 import (
 	"fmt"
+	"regexp"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/members"
@@ -10,7 +11,10 @@ import (
 
 // This file explains why a lease was lost, in the log and in the errors of Unlock and Do.
 
-const whyUnanswered = "not renewed in time, because no majority of the nodes answered"
+const (
+	whyUnanswered  = "not renewed in time, because no majority of the nodes answered"
+	whyOverwritten = "the key was overwritten with data or another library's lock: never store data under a lock's key"
+)
 
 var errNotRenewed = fmt.Errorf("%w: %s", ErrLost, whyUnanswered)
 
@@ -47,17 +51,38 @@ func (a *attempt) whyLost() string {
 // whyGone explains why the nodes of m no longer store the owner. found returns what a node stores instead.
 func whyGone(m *members.Members, found func(node int) protocol.Value) string {
 	const gone = "the key was deleted, flushed or evicted, or lost in a restart or failover"
-	why := gone
+	var isOverwritten, hasRival bool
 	for _, n := range m.Voters {
 		switch v := found(n.Index); {
 		case v.Forced():
 			return "the key was " + v.Describe("", time.Now())
+		case isForeign(v):
+			isOverwritten = true
 		case v != "" && !v.Reserved():
-			why = gone + ", and another client has locked it since"
+			hasRival = true
 		}
 	}
-	return why
+
+	switch {
+	case isOverwritten:
+		return whyOverwritten
+	case hasRival:
+		return gone + ", and another client has locked it since"
+	}
+	return gone
 }
+
+// isForeign reports whether another program has stored v. A prefix alone does not make a value ours, because
+// an application may well store "ticket 7" or "reserved for Ann".
+func isForeign(v protocol.Value) bool {
+	if v.Ticket() || v.Reserved() {
+		return !endsInID.MatchString(string(v))
+	}
+	return v != "" && !v.Ours()
+}
+
+// endsInID matches a value whose last word is a UUID or a process ID.
+var endsInID = regexp.MustCompile(` [0-9a-f]{8}-[0-9a-f]{4}\S*$`)
 
 // logLost logs why the lease was lost. mu must be held.
 func (a *attempt) logLost() {

@@ -19,7 +19,8 @@
 -- µs, or a header that includes it (see guard.lua), followed by one reply per command:
 --   1       the command was executed
 --   0       a key does not have this owner
---   VALUE   for extend and detach, instead of 0: that key's value, or '' if it is missing
+--   VALUE   for extend and detach, instead of 0: that key's value, '' if it is missing, or
+--           'other data' if it is empty or not a string
 --   -1      the detach arrived after its deadline
 --   FENCE   the write-back's token was rejected; FENCE is the largest counter
 --
@@ -59,7 +60,11 @@ for arg = #KEYS + 1, #ARGV, 5 do
       -- A detach may arrive twice, in which case it finds its own result.
       local detached = command == 'detach' and found[i] == second_operand
       if not detached then
-        result = command ~= 'write_back' and (found[i] or '') or 0
+        local value = found[i] or ''
+        if value == '' and redis.call('EXISTS', KEYS[i]) == 1 then
+          value = 'other data'
+        end
+        result = command ~= 'write_back' and value or 0
       end
     end
   end

@@ -56,7 +56,7 @@ var (
 
 // Explanations for a missing vote from a node that did not itself return an error.
 var (
-	errClock   = errors.New("its clock was far ahead of the other nodes' clocks when the key was locked")
+	errClock   = errors.New("its fencing token for the key is far ahead of the other nodes' clocks")
 	errSilent  = errors.New("no answer yet") // but the node may well be healthy
 	errOverdue = &nodeerr.Error{Code: nodeerr.NoAnswer, Text: "no answer yet, and one is overdue"}
 	errTimeout = &nodeerr.Error{Code: nodeerr.NoAnswer, Text: "no answer in time (NodeTimeout)"}
@@ -234,6 +234,8 @@ func (l *Locker) errorOf(op, key string, f *failure) error {
 	for _, n := range f.members.Voters {
 		addr := n.Addr()
 		switch r := f.replies[n.Index]; {
+		case isAhead(n, r):
+			e.add(addr, explainAhead(f.members, n, r))
 		case r.Err != nil:
 			e.add(addr, l.hints.Explain(addr, r.Err))
 		case r.Vote == protocol.Refused && wasOverwritten(r):
@@ -243,6 +245,20 @@ func (l *Locker) errorOf(op, key string, f *failure) error {
 		}
 	}
 	return e
+}
+
+// isAhead reports whether a node's vote is missing because its clock is later than the others'.
+func isAhead(n *node.Node, r protocol.Reply) bool {
+	hasJumped := n.VotingStatus().ClockStepError() != nil
+	return r.FarAhead || (nodeerr.CodeOf(r.Err) == nodeerr.WrongClock && !hasJumped)
+}
+
+// explainAhead returns the error for such a node. Its own reply cannot tell which of the clocks is wrong.
+func explainAhead(m *members.Members, n *node.Node, r protocol.Reply) error {
+	if why := m.Clocks(clock.Now()).Refusal(n.Index); why != nil {
+		return why
+	}
+	return r.Err
 }
 
 // newRefusal returns the error for a node that refused an operation on key. If the operation covers

@@ -1,11 +1,19 @@
 package main
 
 import (
+	"context"
 	"fmt"
+	"io"
+	"path/filepath"
+	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/alicebob/miniredis/v2/server"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
@@ -37,4 +45,227 @@ func TestCanStopRefusesAMasterWithReplicas(t *testing.T) {
 		w.must("init", "-a", "d", "--replicas", "2")
 		w.expect(w.run("status", "-a", "d", "--replicas", "2", "--can-stop", "d"), exitFail, "fail over first")
 	})
+}
+
+// --can-stop passes exactly if a new client can still lock afterwards, and otherwise names the slow clocks.
+func TestCanStopBesideSlowClocks(t *testing.T) {
+	for _, c := range []struct{ addrs, slow, stop string }{
+		{"a,b,c", "c", "a"},
+		{"a,b,c", "c", "c"},
+		{"a,b,c", "bc", "a"},
+		{"a,b,c", "bc", "b"},
+		{"a,b,c,d,e", "e", "a"},
+		{"a,b,c,d,e", "de", "a"},
+		{"a,b,c,d,e", "de", "e"},
+	} {
+		inWorld(t, func(w *world) {
+			t.Setenv("REDLOCK_ADDRS", c.addrs)
+			for _, name := range c.slow {
+				w.nodes[name-'a'].SetAhead(-2 * time.Minute)
+			}
+			w.run("status")
+			time.Sleep(time.Minute) // A node whose clock was set back goes through a restart wait.
+
+			gate := w.run("status", "--can-stop", c.stop)
+			if gate.code != exitPass {
+				w.expect(gate, exitFail, "the clock of "+c.slow[:1]+":6379 is 2m0s behind")
+			}
+			w.nodes[c.stop[0]-'a'].SetFault(memory.Cut)
+			if lock := w.run("lock", "--wait", "5s", "deploy"); (gate.code == exitPass) != (lock.code == exitPass) {
+				w.Errorf("%+v: --can-stop returned %+v, and lock %+v", c, gate, lock)
+			}
+		}, "-a", c.addrs)
+	}
+}
+
+// Where waiting cannot help, the checks pass and state the consequence.
+func TestGatesWarn(t *testing.T) {
+	const noMajority, twoHolders = "no lock can be acquired while it is stopped", "two holders"
+	for _, c := range []struct {
+		addrs, flags string
+		want         []string
+	}{
+		{"a,b,c", "--can-stop a", nil},
+		{"a,b,c", "--ready a", nil},
+		{"a,b", "--can-stop a", []string{noMajority}},
+		{"a", "--can-stop a", []string{noMajority, "tickets and finished jobs are lost"}},
+		{"a,b,c", "--plain --can-stop a", []string{twoHolders, "Restart a node"}},
+		{"a,b,c", "--plain --ready a", []string{twoHolders, "Restart a node"}},
+		{"a", "--plain --can-stop a", []string{noMajority, twoHolders}},
+	} {
+		inWorld(t, func(w *world) {
+			args := strings.Fields("status -a " + c.addrs + " " + c.flags)
+			for _, o := range []outcome{w.run(args...), w.run(append(args, "--json")...)} {
+				w.expect(o, exitPass, c.want...)
+				if warns := strings.Contains(strings.ToLower(o.stdout), "warning"); warns != (c.want != nil) {
+					w.Errorf("%+v: got %+v", c, o)
+				}
+			}
+		}, "-a", c.addrs)
+	}
+}
+
+// A ticket survives the nodes losing their data in turn, however late --ready is first asked.
+func TestLateReadyRepairs(t *testing.T) {
+	for _, isLarge := range []bool{false, true} {
+		inWorld(t, func(w *world) {
+			w.pretendOtherKeys(isLarge)
+			w.must("lock", "--for", "24h", "deploy")
+			for _, n := range w.nodes[:3] {
+				w.wipe(n)
+				w.expect(w.run("status", "--ready", n.Name), exitPass, "copied 1 ticket or finished job")
+			}
+			w.expect(w.run("lock", "--wait", "0", "deploy"), exitFail, "held by a ticket")
+		})
+	}
+}
+
+// A durable node has no restart wait, but misses the tickets that are issued while it is down.
+func TestReadyRepairsADurableNode(t *testing.T) {
+	for _, isLarge := range []bool{false, true} {
+		inWorld(t, func(w *world) {
+			w.pretendOtherKeys(isLarge)
+			w.nodes[0].SetFault(memory.Cut)
+			w.must("lock", "--for", "24h", "deploy")
+			time.Sleep(time.Minute)
+			w.nodes[0].Restart(false)
+			w.nodes[0].SetFault(memory.Healthy)
+			w.expect(w.run("status", "--ready", "a"), exitPass, "copied 1 ticket or finished job")
+		}, "--durable")
+	}
+}
+
+// A node is not ready while it is missing a ticket, unless a script could wait forever.
+func TestReadyWhenRepairFails(t *testing.T) {
+	const missing = "tickets and finished jobs may still be missing"
+	for _, isLarge := range []bool{false, true} {
+		inWorld(t, func(w *world) {
+			w.pretendOtherKeys(isLarge)
+			a, b, c := w.nodes[0], w.nodes[1], w.nodes[2]
+			w.must("lock", "--for", "24h", "deploy")
+			w.wipe(a)
+
+			c.SetFault(memory.Cut) // One copy does not prove that the ticket is unused.
+			w.expect(w.run("status", "--ready", "a"), exitFail, missing, "c:6379")
+			w.expect(w.run("status", "--ready", "a", "--json"), exitFail, missing, `"ready":false`)
+			w.expect(w.run("status", "--ready", "b"), exitPass)
+
+			b.SetFault(memory.Cut)
+			w.expect(w.run("status", "--ready", "a"), exitPass, missing)
+
+			b.SetFault(memory.BlackHole)
+			c.SetFault(memory.BlackHole)
+			w.expect(w.run("status", "--ready", "a"), exitFail, missing)
+
+			b.SetFault(memory.Healthy)
+			c.SetFault(memory.Healthy)
+			w.expect(w.run("status", "--ready", "a"), exitPass, "copied 1 ticket or finished job")
+
+			c.SetFault(memory.Cut)
+			w.expect(w.run("status", "--ready", "a"), exitPass)
+		})
+	}
+}
+
+func TestReadyWithoutPermissionToScan(t *testing.T) {
+	inWorld(t, func(w *world) {
+		for _, n := range w.nodes {
+			n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+				if cmd == "SCAN" {
+					c.WriteError("NOPERM this user has no permissions to run the 'scan' command")
+					return true
+				}
+				return n.Answer(c, cmd, args...)
+			})
+		}
+		w.wipe(w.nodes[0])
+		w.expect(w.run("status", "--ready", "a"), exitPass, "may still be missing", "'scan'")
+	})
+}
+
+// Beside many other keys, --ready scans once per restart, even if every probe is killed after a second.
+func TestReadyIsCheapBesideOtherKeys(t *testing.T) {
+	inWorld(t, func(w *world) {
+		pages := w.pretendOtherKeys(true)
+		w.must("lock", "--for", "24h", "deploy")
+		w.must("status", "--ready", "a")
+		if count := pages.Load(); count != 0 {
+			w.Errorf("scanned %d pages before any restart", count)
+		}
+
+		for range 2 {
+			w.wipe(w.nodes[0])
+			for _, n := range w.nodes {
+				n.Slow(4*time.Millisecond, 0)
+			}
+			probes := 1
+			for !w.passesWithin(time.Second, "status", "--ready", "a") {
+				if probes++; probes > otherPages/50 {
+					w.Fatal("the probes make no progress")
+				}
+			}
+			if _, err := w.nodes[0].Get("deploy"); err != nil || probes == 1 {
+				w.Errorf("after %d probes, reading the ticket returned %v", probes, err)
+			}
+
+			pages.Store(0)
+			w.must("status", "--ready", "a")
+			if count := pages.Load(); count != 0 {
+				w.Errorf("scanned %d pages after the repair", count)
+			}
+		}
+
+		t.Setenv("TMPDIR", filepath.Join(w.TempDir(), "missing"))
+		w.expect(w.run("status", "--ready", "a"), exitPass, "every check scans all keys")
+	})
+}
+
+// wipe restarts a node without its data, and lets its restart wait pass long ago without a repair.
+func (w *world) wipe(n *memory.Node) {
+	n.Restart(true)
+	w.must("status")
+	time.Sleep(time.Hour)
+}
+
+func (w *world) passesWithin(timeout time.Duration, args ...string) bool {
+	ctx, cancel := context.WithTimeout(w.ctx, timeout)
+	defer cancel()
+	return w.runTo(ctx, io.Discard, args...).code == exitPass
+}
+
+// otherPages is the number of pages that pretendOtherKeys adds to a scan.
+const otherPages = 300
+
+// pretendOtherKeys makes each node report a million keys if isLarge is set, and return the key "deploy" only on
+// the last page of a long scan. It returns the number of pages that have been scanned.
+func (w *world) pretendOtherKeys(isLarge bool) *atomic.Int64 {
+	pages := new(atomic.Int64)
+	if !isLarge {
+		return pages
+	}
+
+	w.Setenv("TMPDIR", w.TempDir())
+	for _, n := range w.nodes {
+		n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+			switch cmd {
+			case "DBSIZE":
+				c.WriteInt(1_000_000)
+			case "SCAN":
+				pages.Add(1)
+				next, _ := strconv.Atoi(args[0])
+				next = (next + 1) % otherPages
+				var keys []string
+				if next == 0 {
+					keys = []string{"deploy"}
+				}
+				c.WriteLen(2)
+				c.WriteBulk(strconv.Itoa(next))
+				c.WriteStrings(keys)
+			default:
+				return n.Answer(c, cmd, args...)
+			}
+			return true
+		})
+	}
+	return pages
 }

@@ -31,6 +31,7 @@ type Status struct {
 	Spread *Spread `json:"spread,omitempty"`
 
 	members *members.Members // the snapshot that Nodes describe
+	clocks  members.Clocks
 }
 
 // Node is the state of one node, as clients with the same settings see it.
@@ -47,7 +48,11 @@ type Node struct {
 	Master   string `json:"master,omitempty"`
 	Replicas int    `json:"replicas,omitempty"` // number of connected replicas that can confirm writes
 
-	at *node.Node
+	at   *node.Node
+	code nodeerr.Code // of Error
+	life string       // changes whenever the node restarts or loses data
+	// hasRestarted reports that this has happened since the node was set up.
+	hasRestarted bool
 	// unconfirmed reports that the server may be a replaced master, whose writes could be lost.
 	unconfirmed bool
 	isNew       bool // it responded, but stores no settings
@@ -78,7 +83,7 @@ func (d *Deployment) Status(ctx context.Context, keys ...string) Status {
 func (d *Deployment) Peek(ctx context.Context) Status { return d.status(d.group.Peek(ctx)) }
 
 func (d *Deployment) status(m *members.Members, all []members.Health) Status {
-	s := Status{members: m}
+	s := Status{members: m, clocks: m.ClocksOf(all)}
 	var granting quorum.Set
 	for _, h := range all {
 		s.Nodes = append(s.Nodes, d.describeNode(h))
@@ -106,14 +111,17 @@ func (d *Deployment) describeNode(h members.Health) Node {
 		RTT:      ms(h.RTT),
 		Replicas: h.Info.Online,
 
-		at:          h.Node,
-		unconfirmed: code == nodeerr.Unconfirmed,
-		isNew:       h.Info.IsEmpty(),
-		isSilent:    isSilent(h.Err),
-		isMissing:   !h.Info.Answered() && code != nodeerr.Loading,
-		syncing:     h.Info.Syncing,
-		settings:    h.Info.Settings,
-		refusal:     refusal(h, d.cfg.Plain),
+		at:           h.Node,
+		code:         code,
+		life:         fmt.Sprint(h.Info.ID, " ", h.Info.Run, " ", h.Info.Forgot.UnixMicro()),
+		hasRestarted: hasRestarted(h.Info.Info),
+		unconfirmed:  code == nodeerr.Unconfirmed,
+		isNew:        h.Info.IsEmpty(),
+		isSilent:     isSilent(h.Err),
+		isMissing:    !h.Info.Answered() && code != nodeerr.Loading,
+		syncing:      h.Info.Syncing,
+		settings:     h.Info.Settings,
+		refusal:      refusal(h, d.cfg.Plain),
 	}
 
 	if h.Err != nil {

@@ -1,0 +1,56 @@
+package inspect
+
+import (
+	"crypto/sha256"
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+)
+
+// scanProgress records how far the scan for a repair has come, in a file in the temporary directory. The file
+// only saves work: without it, the scan starts over. The zero value is never saved.
+type scanProgress struct {
+	Cursors    map[string]string // by [Node.life], because a cursor is valid for only one process
+	Done       bool
+	Unreadable bool // the scan has met keys that the Redis user may not read
+
+	path    string
+	saveErr error
+}
+
+// loadProgress returns the progress of repairing nodes since they last restarted or lost data.
+func loadProgress(nodes []Node) *scanProgress {
+	// The name depends on the nodes' random IDs, so a user without access to Redis cannot plant the file.
+	name := sha256.New()
+	fmt.Fprintln(name, os.Getuid())
+	for _, n := range nodes {
+		fmt.Fprintln(name, n.life, n.at.Client().Options().Username) // Another user may be able to read more keys.
+	}
+	path := filepath.Join(os.TempDir(), fmt.Sprintf("redlock-ready-%x", name.Sum(nil)[:16]))
+
+	p := &scanProgress{path: path}
+	if text, err := os.ReadFile(path); err != nil || json.Unmarshal(text, p) != nil {
+		return &scanProgress{path: path}
+	}
+	return p
+}
+
+func (p *scanProgress) save() {
+	if p.path == "" {
+		return
+	}
+	text, _ := json.Marshal(p) // It cannot fail for these types.
+	p.saveErr = os.WriteFile(p.path, text, 0o600)
+}
+
+// warning returns what the operator should know about a completed scan, or "".
+func (p *scanProgress) warning() string {
+	switch {
+	case p.Unreadable:
+		return mayBeMissing + "this Redis user is not allowed to read all keys"
+	case p.saveErr != nil:
+		return "every check scans all keys, unless TMPDIR names a writable directory: " + p.saveErr.Error()
+	}
+	return ""
+}

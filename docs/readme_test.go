@@ -4,9 +4,11 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 )
@@ -49,8 +51,8 @@ func declarationLine(source, name string) int {
 // Every figure in the README's comparison with redsync is the one that make bench-peers has recorded.
 func TestREADMEQuotesTheResults(t *testing.T) {
 	sources := []struct{ label, heading, column string }{
-		{"Locks per second", "256 workers, distinct keys", "Locks/s"},
-		{"Median round trips", "20 ms round trip, 200 locks per second", "p50 (round trips)"},
+		{"Locks per second with 1 goroutine", "1 worker", "Locks/s"},
+		{"Locks per second with 256 goroutines", "256 workers, distinct keys", "Locks/s"},
 		{"CPU time", "Occasional locks", "CPU per node (µs)"},
 	}
 	results := read(t, "integration/peers/results.md")
@@ -70,6 +72,49 @@ func TestREADMEQuotesTheResults(t *testing.T) {
 			want += " " + figure(t, results, source.heading, source.column, client) + " |"
 		}
 		checkREADME(t, rows[i], want)
+	}
+}
+
+// The README names the machine on which its figures were measured.
+func TestREADMENamesTheHardware(t *testing.T) {
+	machines := regexp.MustCompile("```\n(.+)\n(\\d+ cores),").FindAllStringSubmatch(read(t, "integration/peers/results.md"), -1)
+	if len(machines) != 1 {
+		t.Fatalf("the results name %d machines, want 1", len(machines))
+	}
+
+	model, cores := machines[0][1], machines[0][2]
+	if !regexp.MustCompile(cores + ` of an? ` + regexp.QuoteMeta(model)).MatchString(read(t, "README.md")) {
+		t.Errorf("README.md does not say that its figures come from %s of %s", cores, model)
+	}
+}
+
+// The README's line counts are within a tenth of what the commands in benchmarks.md print. The tolerance
+// spares ordinary commits from updating them.
+func TestREADMECountsTheCode(t *testing.T) {
+	claimed := regexp.MustCompile(`(?s)links about ([\d,]+) lines.*?The other ([\d,]+) lines`).FindStringSubmatch(read(t, "README.md"))
+	script := regexp.MustCompile("(?s)## Code size\n.*?```sh\n(.*?)```").FindStringSubmatch(read(t, "docs/benchmarks.md"))
+	if claimed == nil || script == nil {
+		t.Fatal("README.md lacks the line counts, or benchmarks.md the commands")
+	}
+
+	count := exec.Command("sh", "-ec", script[1])
+	count.Dir = root
+	count.Stderr = t.Output()
+	out, err := count.Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	var linked, all int
+	if _, err := fmt.Sscan(string(out), &linked, &all); err != nil {
+		t.Fatalf("got %q, want two numbers: %v", out, err)
+	}
+
+	for i, lines := range []int{linked, all - linked} {
+		figure := claimed[i+1]
+		said, err := strconv.Atoi(strings.ReplaceAll(figure, ",", ""))
+		if err != nil || said < lines*9/10 || said > lines*11/10 {
+			t.Errorf("README.md says %s lines, but there are %d", figure, lines)
+		}
 	}
 }
 

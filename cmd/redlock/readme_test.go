@@ -16,24 +16,30 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
 
-// The README's program locks on the five masters of make up, even if two of them are down.
+// After the README's init command, its program locks on five new masters at the addresses of make up, even if
+// two of them are down.
 func TestFirstExampleOfTheREADME(t *testing.T) {
 	bed, err := testbed.Start(t.Context(), testbed.Spec{Kind: testbed.Embedded, Nodes: 5})
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { bed.Close() })
-	if out, err := exec.Command("redlock", "init", "--addr", strings.Join(bed.Addrs(), ",")).CombinedOutput(); err != nil {
-		t.Fatalf("redlock init: %v\n%s", err, out)
-	}
 
 	source, output, _ := readmeExample(t)
+	args, found := strings.CutPrefix(regexp.MustCompile(`(?m)^go run .*`).FindString(read(t, "../../README.md")), "go run ./cmd/redlock ")
+	if !found {
+		t.Fatal("README.md lacks the command that marks the servers as new")
+	}
 	published := regexp.MustCompile(`"(127\.0\.0\.1:\d+):6379"`).FindAllStringSubmatch(read(t, "../../docker-compose.yml"), -1)
 	if len(published) != 5 {
 		t.Fatalf("docker-compose.yml publishes %d ports, want 5", len(published))
 	}
 	for i, addr := range published {
 		source = replaceInProgram(t, source, regexp.QuoteMeta(addr[1]), bed.Addrs()[i])
+		args = replaceInProgram(t, args, regexp.QuoteMeta(addr[1]), bed.Addrs()[i])
+	}
+	if out, err := exec.Command("redlock", strings.Fields(args)...).CombinedOutput(); err != nil {
+		t.Fatalf("redlock %s: %v\n%s", args, err, out)
 	}
 	program := buildProgram(t, source)
 	wantPrinted(t, program, output)

@@ -204,6 +204,16 @@ func (r *runner) Machines() (all []string) {
 	return all
 }
 
+// Hardware is like Machines, but returns one line, without the versions of the servers and clients.
+func (r *runner) Hardware() string {
+	var all []string
+	for _, description := range r.Machines() {
+		hardware, _, _ := strings.Cut(description, "\nRedis server")
+		all = append(all, strings.ReplaceAll(strings.TrimSpace(hardware), "\n", ", "))
+	}
+	return strings.Join(slices.Compact(all), "; ")
+}
+
 // machine returns the CPU and the versions of all servers and clients. It omits what it can't find
 // out, such as the CPU model on systems other than Linux.
 var machine = sync.OnceValue(func() string {

@@ -13,18 +13,24 @@ import (
 	"time"
 )
 
-// authority is a CA for tests. All of its certificates expire within an hour.
-type authority struct{ tls.Certificate }
+// authority is a CA for tests.
+type authority struct {
+	tls.Certificate
+	lifetime time.Duration // of the certificates that it issues
+}
+
+const year = 365 * 24 * time.Hour
 
 func newAuthority(t *testing.T) authority {
 	t.Helper()
-	return authority{sign(t, &x509.Certificate{IsCA: true, BasicConstraintsValid: true}, nil)}
+	own := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, NotAfter: time.Now().Add(year)}
+	return authority{Certificate: sign(t, own, nil), lifetime: time.Hour}
 }
 
 // issue writes a new certificate for localhost to path.crt, and its key to path.key.
 func (a authority) issue(t *testing.T, path string) tls.Certificate {
 	t.Helper()
-	names := &x509.Certificate{DNSNames: []string{"localhost"}, IPAddresses: []net.IP{{127, 0, 0, 1}}}
+	names := &x509.Certificate{DNSNames: []string{"localhost"}, IPAddresses: []net.IP{{127, 0, 0, 1}}, NotAfter: time.Now().Add(a.lifetime)}
 	issued := sign(t, names, &a.Certificate)
 	key, err := x509.MarshalPKCS8PrivateKey(issued.PrivateKey)
 	if err != nil {
@@ -54,7 +60,6 @@ func sign(t *testing.T, template *x509.Certificate, signer *tls.Certificate) tls
 	}
 	template.Subject = pkix.Name{CommonName: rand.Text()}
 	template.NotBefore = time.Now().Add(-time.Hour)
-	template.NotAfter = time.Now().Add(time.Hour)
 	if signer == nil {
 		signer = &tls.Certificate{Leaf: template, PrivateKey: key}
 	}

@@ -157,7 +157,7 @@ func (p *process) wantLock() {
 }
 
 // leaveKeys leaves a ticket and a finished job on all nodes. Their processes exit, so only the
-// manual's procedures can preserve these keys.
+// manual's procedures can preserve these keys. Plain mode has no tickets, so a second job takes its place.
 func (s *site) leaveKeys() {
 	s.t.Helper()
 	c := &s.clients
@@ -166,9 +166,14 @@ func (s *site) leaveKeys() {
 		c.left++
 		c.ticket = fmt.Sprint("orders/ticket-", c.left)
 		job = fmt.Sprint("orders/job-", c.left)
-		if output, code := s.try("redlock lock --for 1h " + c.ticket + " >ticket"); code != 0 {
-			return errors.New(output)
+		command := "redlock lock --for 1h " + c.ticket + " >ticket"
+		if s.config.Mode == redlock.Plain {
+			command = "redlock run --at-least 1h " + c.ticket + " -- true"
 		}
+		if err := s.succeeds(command); err != nil {
+			return err
+		}
+
 		l := dial(s.t, s.urls(), s.config)
 		err := l.Once(s.t.Context(), job, time.Hour, func(context.Context) error { return nil })
 		return errors.Join(err, l.Close())
@@ -219,9 +224,14 @@ func (s *site) useTicket() {
 func (s *site) judge() {
 	s.t.Helper()
 	s.stopClients()
+	checks := []string{"exclusion", "fences"}
+	if s.config.Mode == redlock.Plain {
+		checks = checks[:1]
+	}
+
 	var saw []string
 	for _, r := range s.clients.history.Check().Results {
-		if r.Name != "exclusion" && r.Name != "fences" {
+		if !slices.Contains(checks, r.Name) {
 			continue
 		}
 		saw = append(saw, r.Saw)
@@ -229,8 +239,8 @@ func (s *site) judge() {
 			s.t.Errorf("%s: %v", r.Promise, r.Problems)
 		}
 	}
-	if len(saw) != 2 {
-		s.t.Errorf("the judge has checked %q, want exclusion and fences", saw)
+	if len(saw) != len(checks) {
+		s.t.Errorf("the judge has checked %q, want %q", saw, checks)
 	}
 	s.logf("the judge saw %s", strings.Join(saw, "; "))
 }

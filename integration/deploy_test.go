@@ -122,10 +122,7 @@ func (s *site) setUpCluster(replicas int) {
 	}
 	for zone := 1; zone <= 3; zone++ {
 		for port := 6379; port <= 6379+replicas; port++ {
-			m := s.place(zone, port)
-			// The default cluster bus port is 10000 higher, where other tests' servers listen.
-			bus := newMachineAt(s, m.host, "")
-			m.ownConf = blocks(text, "conf")[0] + m.ownConf + fmt.Sprintln("cluster-port", bus.port)
+			s.placeInCluster(zone, port)
 		}
 	}
 	startEmpty(s.grouped...)
@@ -184,6 +181,14 @@ func (s *site) place(zone, port int) *machine {
 	m.name = fmt.Sprintf("10.0.0.%d:%d", zone, port)
 	m.ownConf = "bind-source-addr " + m.host + "\n" // as if it had its own machine
 	s.grouped = append(s.grouped, m)
+	return m
+}
+
+// placeInCluster is like place, for a server with the manual's redis.conf for a cluster.
+func (s *site) placeInCluster(zone, port int) *machine {
+	m := s.place(zone, port)
+	bus := newMachineAt(s, m.host, "") // The default cluster bus port is 10000 higher, where other tests' servers listen.
+	m.ownConf = firstBlock(s.t, clusterPage, "conf") + m.ownConf + fmt.Sprintln("cluster-port", bus.port)
 	return m
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // machine hosts one of a site's redis-server processes. Package testbed is not suitable here, because
@@ -33,6 +34,9 @@ type machine struct {
 	name       string // its address in the manual
 	ownConf    string // replaces the site's redis.conf; written once, since the server may rewrite it
 	isSentinel bool
+
+	program string         // replaces redis-server, if set
+	clock   *testbed.Clock // replaces the machine's clock, if set
 
 	cmd     *exec.Cmd
 	process *testbed.Worker // nil if no server is running
@@ -129,7 +133,11 @@ func boot(machines ...*machine) {
 		if _, missing := os.Stat(file); missing != nil || m.ownConf == "" {
 			write(t, file, m.conf())
 		}
-		m.cmd = exec.Command("redis-server", file)
+		m.cmd = exec.Command(cmp.Or(m.program, "redis-server"), file)
+		m.cmd.Dir = m.dir
+		if m.clock != nil {
+			m.cmd.Env = append(os.Environ(), m.clock.Env()...)
+		}
 		if m.isSentinel {
 			m.cmd.Args = append(m.cmd.Args, "--sentinel")
 		}
@@ -145,6 +153,25 @@ func boot(machines ...*machine) {
 		}
 		m.site.await(m.addr(), func() error { return m.do(probe).Err() })
 	}
+}
+
+// giveClocks lets the test set the clocks of servers that start from now on.
+func (s *site) giveClocks(machines ...*machine) {
+	s.t.Helper()
+	missing(s.t, testbed.BuildClocks(s.t.Context(), s.dir))
+	for _, m := range machines {
+		clock, err := testbed.NewClock(m.dir + "-clock")
+		testutil.Must(s.t, err)
+		m.clock = clock
+	}
+}
+
+// takePlace moves the server of spare to the address of m, whose own server must have stopped listening.
+// The two values are swapped, so m describes the new server afterward.
+func takePlace(spare, m *machine) {
+	spare.must("CONFIG", "SET", "port", m.port)
+	spare.port, m.port = m.port, spare.port
+	*m, *spare = *spare, *m
 }
 
 // crash kills servers.
@@ -167,8 +194,8 @@ func signalAll(signal syscall.Signal, machines []*machine) {
 	}
 }
 
-// do sends a command as the user admin, or as the user locks if redis.conf does not define admin.
-func (m *machine) do(command ...any) *redis.Cmd {
+// client returns a client for the user admin, or for the user locks if redis.conf does not define admin.
+func (m *machine) client() *redis.Client {
 	options := &redis.Options{
 		Network:       "unix",
 		Addr:          filepath.Join(m.dir, "socket"),
@@ -182,7 +209,12 @@ func (m *machine) do(command ...any) *redis.Cmd {
 		options.Username = "locks"
 		options.Password = "PASSWORD"
 	}
-	client := redis.NewClient(options)
+	return redis.NewClient(options)
+}
+
+// do sends a command through [machine.client].
+func (m *machine) do(command ...any) *redis.Cmd {
+	client := m.client()
 	defer client.Close()
 	return client.Do(m.site.t.Context(), command...)
 }

@@ -1,24 +1,16 @@
 package main
 
-import "strings"
+import "fmt"
 
 // This file runs the procedures that change the number of replicas.
 
 // setReplicas adds two replicas to one node while clients are running, and raises the setting to match.
 func setReplicas(s *site) {
 	s.open(1)
-	s.follow("Change the number of replicas",
+	s.follow(changeReplicas,
 		func(*step) {
-			host, port, _ := strings.Cut(s.nodes[0].addr(), ":")
-			s.nodes[0].must("CONFIG", "SET", "repl-diskless-sync-delay", "0")
 			s.wantOutput(s.exits(1, "redlock nodes set --replicas 2"), "too few replicas are connected (0,")
-			startEmpty(s.numbers(2, 3)...)
-			for _, replica := range s.numbers(2, 3) {
-				replica.must("CONFIG", "SET", "masteruser", "admin")
-				replica.must("CONFIG", "SET", "masterauth", "ADMIN-PASSWORD")
-				replica.must("REPLICAOF", host, port)
-			}
-			s.exits(0, `until redlock status --json | grep -q '"replicas":2'; do sleep 0.1; done`)
+			s.addReplicas(s.nodes[0], s.numbers(2, 3)...)
 		},
 		typed,
 		func(*step) {
@@ -27,6 +19,22 @@ func setReplicas(s *site) {
 			s.restartClients()
 		},
 	)
+}
+
+// addReplicas starts empty replicas of master, and waits until they are in sync.
+func (s *site) addReplicas(master *machine, replicas ...*machine) {
+	s.t.Helper()
+	master.must("CONFIG", "SET", "repl-diskless-sync-delay", "0")
+	startEmpty(replicas...)
+	for _, replica := range replicas {
+		replica.must("CONFIG", "SET", "masteruser", "admin")
+		replica.must("CONFIG", "SET", "masterauth", "ADMIN-PASSWORD")
+		replica.must("REPLICAOF", master.host, master.port)
+	}
+	for _, replica := range replicas {
+		online := fmt.Sprintf("port=%d,state=online", replica.port)
+		s.await("a replica", func() error { return master.shows(online, "INFO", "replication") })
+	}
 }
 
 func leaveReplicas(s *site) {

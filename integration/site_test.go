@@ -43,10 +43,15 @@ type site struct {
 	maxTTL   time.Duration
 	program  string   // path of the redlock binary
 	exports  []string // NAME=VALUE, in addition to the variables that the manual sets
+	flags    string   // passed to every redlock command
 	followed []string // the headings of procedures
 
-	config  redlock.Config // for newly started clients
-	clients clients
+	config   redlock.Config // for newly started clients
+	database int            // likewise
+	clients  clients
+
+	bystanders bystanders
+	shared     *machine // a server that also stores an application's data, and must keep running
 }
 
 // built is the redlock binary built from this checkout.
@@ -173,7 +178,7 @@ func (s *site) shell(ctx context.Context, commands string, pairs ...string) *exe
 		script += "export " + variable + "\n"
 	}
 	// A busy machine needs longer timeouts.
-	script += `redlock() { verb=$1; shift; "$program" "$verb" --node-timeout=5s "$@"; }` + "\n"
+	script += `redlock() { verb=$1; shift; "$program" "$verb" --node-timeout=5s ` + s.flags + ` "$@"; }` + "\n"
 	script += strings.NewReplacer(pairs...).Replace(commands)
 
 	cmd := exec.CommandContext(ctx, "sh", "-ec", script)
@@ -195,6 +200,14 @@ func (s *site) try(commands string, pairs ...string) (output string, code int) {
 		s.t.Fatal(err)
 	}
 	return string(out), cmd.ProcessState.ExitCode()
+}
+
+// succeeds runs commands, and returns their output as an error if they fail.
+func (s *site) succeeds(commands string, pairs ...string) error {
+	if output, code := s.try(commands, pairs...); code != 0 {
+		return fmt.Errorf("exit code %d of %s: %s", code, commands, output)
+	}
+	return nil
 }
 
 // exits runs commands, checks their exit code, and returns their output.
@@ -230,7 +243,7 @@ func (s *site) await(what string, check func() error) {
 
 // url returns a node's address with the credentials of the "locks" user.
 func (s *site) url(m *machine) string {
-	url := "://locks@" + m.addr() + "?password_file=" + s.path("password")
+	url := "://locks@" + m.addr() + "/" + strconv.Itoa(s.database) + "?password_file=" + s.path("password")
 	if s.signer == nil {
 		return "redis" + url
 	}

@@ -19,7 +19,7 @@ func TestRecoverZone(t *testing.T) {
 	s.follow(recoverZone,
 		typed,
 		func(*step) {
-			s.wantOutput(s.exits(1, "redlock doctor"), "--replicas 0 for that time")
+			s.wantOutput(s.exits(1, "redlock doctor"), recoverZone)
 			if _, err := dial(t, s.urls(), s.config).TryLock(t.Context(), "orders/42"); err == nil {
 				t.Error("got a lock before the emergency step")
 			}

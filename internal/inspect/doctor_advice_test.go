@@ -14,34 +14,29 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// Every finding says what to do, without referring to the manual, and the help page lists the name of its
-// check. The test reads the source, because many findings need a server that is broken in a particular way.
-func TestFindingsCarryAdvice(t *testing.T) {
+// The help page lists the name of every check. The test reads the source, because many findings need a server
+// that is broken in a particular way.
+func TestHelpListsEveryCheck(t *testing.T) {
 	help, err := os.ReadFile("../../cmd/redlock/help/doctor.txt")
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, listed, _ := strings.Cut(string(help), "\nChecks")
 	listed, _, _ = strings.Cut(listed, "\n\n")
-	check := func(name, do string) {
-		if do == "" || strings.Contains(do, ".md") {
-			t.Errorf("the check %q has the advice %q", name, do)
-		}
+	check := func(name string) {
 		if !regexp.MustCompile(`(?m) ` + name + `(,|$)`).MatchString(listed) {
 			t.Errorf("doctor --help does not list the check %q", name)
 		}
 	}
-	for code, a := range advice {
-		check(string(code), a.do)
-	}
-	for _, do := range remedies {
-		check("answer", do)
+	for code := range explanations {
+		check(string(code))
 	}
 	calls := 0
 	files, _ := filepath.Glob("doctor*.go") // The pattern is valid.
@@ -53,7 +48,7 @@ func TestFindingsCarryAdvice(t *testing.T) {
 		for n := range ast.Preorder(file) {
 			if call, ok := n.(*ast.CallExpr); ok && strings.HasSuffix(types.ExprString(call.Fun), ".add") {
 				if name, err := strconv.Unquote(types.ExprString(call.Args[0])); err == nil {
-					check(name, strings.Trim(types.ExprString(call.Args[len(call.Args)-1]), `"`))
+					check(name)
 					calls++
 				}
 			}
@@ -72,26 +67,26 @@ func TestDoctorAdvisesWaitingOnlyIfThatHelps(t *testing.T) {
 
 	for name, c := range map[string]struct {
 		prepare func(*testing.T, servers)
-		want    string // how the advice for node a begins
+		want    advice.Do // for node a
 	}{
-		"new nodes": {func(*testing.T, servers) {}, "start a client"},
+		"new nodes": {func(*testing.T, servers) {}, advice.StartClient},
 		"new nodes, of which one is down": {func(_ *testing.T, all servers) {
 			all['c'].SetFault(memory.Cut)
-		}, "start or repair the other nodes"},
+		}, advice.StartOthers},
 		"one node restarts empty": {func(t *testing.T, all servers) {
 			initialize(t, all)
 			all['a'].Restart(true)
-		}, "wait"},
+		}, advice.Wait},
 		"one is empty, and another is down": {func(t *testing.T, all servers) {
 			initialize(t, all)
 			all['a'].Restart(true)
 			all['c'].SetFault(memory.Cut)
-		}, "start or repair the other nodes"},
+		}, advice.StartOthers},
 		"one is empty, and another rejects writes": {func(t *testing.T, all servers) {
 			initialize(t, all)
 			all['a'].Restart(true)
 			all['c'].SetDiskFailing(true)
-		}, "start or repair the other nodes"},
+		}, advice.StartOthers},
 		"one goes down during the first setup": {func(t *testing.T, all servers) {
 			l := all.locker(t, "abc", redlock.Config{})
 			_, _ = l.Check(t.Context())
@@ -99,7 +94,7 @@ func TestDoctorAdvisesWaitingOnlyIfThatHelps(t *testing.T) {
 			testutil.Must(t, l.Close())
 			testutil.Must(t, all['a'].Set(schema.NodesKey, "first of 3")) // It has missed the second phase.
 			all['c'].SetFault(memory.Cut)
-		}, "start or repair the other nodes"},
+		}, advice.StartOthers},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -108,7 +103,7 @@ func TestDoctorAdvisesWaitingOnlyIfThatHelps(t *testing.T) {
 
 				found := all.operator(t, "abc", usual).Diagnose(t.Context()).Findings
 				isAboutA := func(f Finding) bool { return f.Check == "wait" && (f.Node == "a:6379" || f.Node == "") }
-				if at := slices.IndexFunc(found, isAboutA); at < 0 || !strings.HasPrefix(found[at].Do, c.want) {
+				if at := slices.IndexFunc(found, isAboutA); at < 0 || found[at].Do != c.want.String() {
 					t.Errorf("got %+v, want the advice %q", found, c.want)
 				}
 			})

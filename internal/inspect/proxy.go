@@ -11,6 +11,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
@@ -150,11 +151,10 @@ func (found *findings) checkRouting(r routing, plain bool) {
 	const risk = "Fenced mode stores locks on a different server than SET NX clients do, so a key can have two holders"
 	switch {
 	case r == sharded && plain:
-		found.add("shards", Note, shardedText, "doctor sees only one shard, and a shard that hangs blocks the locks on all of them",
-			"also run doctor with the address of each shard")
+		found.add("shards", Note, shardedText, "doctor sees only one shard, and a shard that hangs blocks the locks on all of them", advice.CheckShards)
 	case r == sharded:
-		found.add("shards", Problem, shardedText, risk, "use servers without a proxy, or stop all clients and then switch to Plain mode")
+		found.add("shards", Problem, shardedText, risk, advice.SwitchClients.With("Plain mode, or with servers that have no proxy"))
 	case r == proxied && !plain:
-		found.add("shards", Warning, proxiedText, "if it does, "+risk, "check that the proxy sends all keys to one server")
+		found.add("shards", Warning, proxiedText, "if it does, "+risk, advice.CheckProxy)
 	}
 }

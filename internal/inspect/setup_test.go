@@ -14,6 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil"
@@ -94,7 +95,7 @@ func TestDoctorFindsSeparateDeployments(t *testing.T) {
 					t.Errorf("got %v from Check, want no quorum", err)
 				}
 				d := all.operator(t, names, usual)
-				if found := problemsOf(t, d); len(found) == 0 || found[0].Do != severalDeploymentsAdvice {
+				if found := problemsOf(t, d); len(found) == 0 || found[0].Do != advice.JoinServers.String() {
 					t.Errorf("got %+v, want the advice for several deployments", found)
 				}
 

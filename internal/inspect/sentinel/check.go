@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strconv"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 )
 
 // This file evaluates a survey. It does no I/O.
@@ -57,7 +59,7 @@ func (s Survey) CheckSettled() error {
 		case v.Master.Addr() != first.Master.Addr():
 			return fmt.Errorf("the Sentinel at %s reports %s as the master, but the one at %s reports %s", first.Addr, first.Master.Addr(), v.Addr, v.Master.Addr())
 		case !v.Master.Reachable():
-			return fmt.Errorf("the Sentinel at %s cannot reach the master %s: if this persists although the master is running, %s", v.Addr, v.Master.Addr(), checkAuth)
+			return fmt.Errorf("the Sentinel at %s cannot reach the master %s: if this persists although the master is running, %s", v.Addr, v.Master.Addr(), advice.CheckSentinelAuth)
 		}
 		for _, replica := range v.Replicas {
 			if replica["role-reported"] == "master" && isAlive(replica) {
@@ -115,21 +117,20 @@ func (s Survey) checkVotes(v View, spare int) error {
 	if len(rejecting) > 0 && !winsWithout(rejecting) {
 		return &Flaw{
 			Text: fmt.Sprintf("the Sentinel at %s rejects the Sentinel at %s", rejecting[0].Addr(), v.Addr),
-			Fix: "check the user on the first; then set sentinel-user and sentinel-pass on the second with SENTINEL CONFIG SET, " +
-				"even if they are correct, so that it reconnects",
+			Fix:  advice.FixSentinelLogin,
 		}
 	}
 
-	usable, problem, advice := known-len(missing), fmt.Sprint("but an election needs ", need), v.missingAdvice()
+	usable, problem, fix := known-len(missing), fmt.Sprint("but an election needs ", need), v.missingAdvice()
 	if usable >= need {
 		problem = "which leaves none to spare for an election"
 	}
 	if i := slices.IndexFunc(running, func(peer Instance) bool { return !answersWithErrors(peer) }); i >= 0 {
-		advice = fmt.Sprintf("the one at %s is running, so wait for them to reconnect; if this persists, check the network between them", running[i].Addr())
+		fix = fmt.Sprintf("the one at %s is running, so wait for them to reconnect; if this persists, check the network between them", running[i].Addr())
 	} else if known < len(s.Views) {
-		advice = "wait for it to discover the others; if this persists, " + checkAuth
+		fix = "wait for it to discover the others; if this persists, " + advice.CheckSentinelAuth.String()
 	}
-	return fmt.Errorf("the Sentinel at %s can reach %d of the %d Sentinels it knows, %s: %s", v.Addr, usable, known, problem, advice)
+	return fmt.Errorf("the Sentinel at %s can reach %d of the %d Sentinels it knows, %s: %s", v.Addr, usable, known, problem, fix)
 }
 
 // CheckRecovered returns an error unless the Sentinels could replace the master on their own. After SENTINEL

@@ -7,6 +7,8 @@ import (
 	"strings"
 
 	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 )
 
 // This file finds the flaws in a snapshot. It does no I/O.
@@ -25,22 +27,16 @@ var (
 	locking     = []string{"evalsha"}
 )
 
-const (
-	grantIt   = "grant the permission with ACL SETUSER, and update redis.conf"
-	copyIt    = "copy the master's rules for this user with ACL SETUSER, and update redis.conf"
-	checkAuth = "check auth-user and auth-pass in its sentinel.conf, and that this user is enabled on every server"
-	useACL    = "remove the rename-command line, and restrict the command with ACL rules instead"
-)
-
 // A Flaw is a setting that gets in the way of a failover. Waiting does not fix it.
 type Flaw struct {
-	Check          string // the name under which doctor reports it
-	Text, Why, Fix string
-	Effect         Effect
-	Successor      *Server // the server whose promotion would go wrong, if any
+	Check     string // the name under which doctor reports it
+	Text, Why string
+	Fix       advice.Do
+	Effect    Effect
+	Successor *Server // the server whose promotion would go wrong, if any
 }
 
-func (f *Flaw) Error() string { return f.Text + ": " + f.Fix }
+func (f *Flaw) Error() string { return f.Text + ": " + f.Fix.String() }
 
 // Effect is what a flaw prevents as the group stands now.
 type Effect int
@@ -213,7 +209,7 @@ func (g Snapshot) checkPriorities() *Flaw {
 	if len(g.Servers) < 2 || slices.ContainsFunc(g.Servers[1:], func(s *Server) bool { return !s.isExcluded() }) {
 		return nil
 	}
-	return &Flaw{Text: "every replica has replica-priority 0, so Sentinel cannot promote any", Fix: "raise the priority of one with CONFIG SET, and update redis.conf"}
+	return &Flaw{Text: "every replica has replica-priority 0, so Sentinel cannot promote any", Fix: advice.RaisePriority}
 }
 
 // checkMonitoring returns a flaw if a Sentinel is not allowed to monitor the server.
@@ -225,7 +221,7 @@ func (s *Server) checkMonitoring() *Flaw {
 			lacks = strings.TrimSpace(lacks + " &" + HelloChannel)
 		}
 		if u.flags != nil && lacks != "" {
-			return &Flaw{Text: fmt.Sprintf("Sentinel cannot monitor %s, because the user %q lacks %s there", s.Addr, name, lacks), Fix: grantIt}
+			return &Flaw{Text: fmt.Sprintf("Sentinel cannot monitor %s, because the user %q lacks %s there", s.Addr, name, lacks), Fix: advice.Grant}
 		}
 	}
 	return nil
@@ -237,7 +233,7 @@ func (s *Server) checkSentinelPasswords(views []View) *Flaw {
 	hasUnnamed := len(s.clients) > 0 && len(s.sentinels) < len(views)
 	for _, v := range views {
 		if hasUnnamed && v.Master.Addr() == s.Addr && answersWithErrors(v.Master) {
-			return &Flaw{Text: fmt.Sprintf("the master %s rejects the Sentinel at %s", s.Addr, v.Addr), Fix: checkAuth}
+			return &Flaw{Text: fmt.Sprintf("the master %s rejects the Sentinel at %s", s.Addr, v.Addr), Fix: advice.CheckSentinelAuth}
 		}
 	}
 	return nil
@@ -248,7 +244,7 @@ func (s *Server) checkSentinelLogin(master *Server) *Flaw {
 	for _, name := range master.sentinels {
 		u, isKnown := s.users[name]
 		if why := u.rejectsClientsOf(master.users[name]); isKnown && why != "" && len(s.sentinels) == 0 {
-			return &Flaw{Text: fmt.Sprintf("Sentinel cannot monitor %s, where the user %q %s", s.Addr, name, why), Fix: copyIt}
+			return &Flaw{Text: fmt.Sprintf("Sentinel cannot monitor %s, where the user %q %s", s.Addr, name, why), Fix: advice.CopyUser}
 		}
 	}
 	return nil
@@ -257,7 +253,7 @@ func (s *Server) checkSentinelLogin(master *Server) *Flaw {
 // checkClients returns a flaw if a replica would reject one of the master's clients that may lock.
 func (s *Server) checkClients(master *Server) *Flaw {
 	if redis.IsAuthError(s.Err) && master.Info != nil {
-		return &Flaw{Text: s.Addr + " rejects this command's credentials, although the master accepts them", Fix: copyIt}
+		return &Flaw{Text: s.Addr + " rejects this command's credentials, although the master accepts them", Fix: advice.CopyUser}
 	}
 
 	for _, name := range master.clients {
@@ -267,7 +263,7 @@ func (s *Server) checkClients(master *Server) *Flaw {
 			why = "may not run scripts on the library's keys"
 		}
 		if isKnown && why != "" && master.mayLock(master.users[name]) {
-			return &Flaw{Text: fmt.Sprintf("the master's clients could not lock on %s, where the user %q %s", s.Addr, name, why), Fix: copyIt, Successor: s}
+			return &Flaw{Text: fmt.Sprintf("the master's clients could not lock on %s, where the user %q %s", s.Addr, name, why), Fix: advice.CopyUser, Successor: s}
 		}
 	}
 	return nil
@@ -303,7 +299,7 @@ func (g Snapshot) checkLimits(s *Server) *Flaw {
 	}
 	return &Flaw{
 		Text:      fmt.Sprintf("%s could not grant locks as a master, because of its %s setting", s.Addr, setting),
-		Fix:       "give it the master's maxmemory, maxmemory-policy and min-replicas-to-write with CONFIG SET, and update redis.conf",
+		Fix:       advice.CopyLimits,
 		Successor: s,
 	}
 }
@@ -329,7 +325,7 @@ func (s *Server) checkPromotion() *Flaw {
 			needed = []string{"slaveof", "info"}
 		}
 		if lacks := s.lacks(u, needed...); u.flags != nil && lacks != "" {
-			return &Flaw{Text: fmt.Sprintf("Sentinel cannot promote %s, because the user %q lacks %s there", s.Addr, name, lacks), Fix: grantIt, Successor: s}
+			return &Flaw{Text: fmt.Sprintf("Sentinel cannot promote %s, because the user %q lacks %s there", s.Addr, name, lacks), Fix: advice.Grant, Successor: s}
 		}
 	}
 	return nil
@@ -341,18 +337,16 @@ func (s *Server) checkRenamed() *Flaw {
 	if missing := s.missing(promotion[1:]); missing != "" {
 		return &Flaw{
 			Text: fmt.Sprintf("%s has renamed or disabled %s, so Sentinel can promote it only with a substitute", s.Addr, missing),
-			Fix:  "check that every sentinel.conf has a matching sentinel rename-command line, or " + useACL,
+			Fix:  advice.CheckRenamed,
 		}
 	}
 	return nil
 }
 
-const otherwise = "; until then, use SENTINEL FAILOVER, which causes a restart wait"
-
 // checkDemotion returns a flaw if the server is missing a command that redlock failover sends.
 func (s *Server) checkDemotion() *Flaw {
 	if missing := s.missing(demotion); missing != "" {
-		return &Flaw{Text: fmt.Sprintf("redlock failover needs %s, which %s has renamed or disabled", missing, s.Addr), Fix: useACL + otherwise}
+		return &Flaw{Text: fmt.Sprintf("redlock failover needs %s, which %s has renamed or disabled", missing, s.Addr), Fix: advice.RestoreCommands}
 	}
 	return nil
 }
@@ -374,7 +368,7 @@ func (s *Server) checkStaleData() *Flaw {
 	if strings.HasPrefix(s.Info["redis_version"], "6.") && s.Config["replica-serve-stale-data"] == "no" {
 		return &Flaw{
 			Text: s.Addr + " runs Redis 6.2 with replica-serve-stale-data no, so demoting it would force a full sync and a restart wait",
-			Fix:  "run CONFIG SET replica-serve-stale-data yes on it for the failover, or upgrade to Redis 7" + otherwise,
+			Fix:  advice.ServeStaleData,
 		}
 	}
 	return nil
@@ -385,9 +379,9 @@ func (s *Server) checkStaleData() *Flaw {
 func (s *Server) checkCopy() *Flaw {
 	switch {
 	case s.Info["slave_read_only"] == "0":
-		return &Flaw{Text: s.Addr + " is a writable replica, so its data may differ from the master's", Fix: "set replica-read-only yes"}
+		return &Flaw{Text: s.Addr + " is a writable replica, so its data may differ from the master's", Fix: advice.MakeReadOnly}
 	case s.Info.Number("evicted_keys") > 0 && s.Config["replica-ignore-maxmemory"] == "no":
-		return &Flaw{Text: "the replica " + s.Addr + " evicts keys, so it may be missing locks", Fix: "set replica-ignore-maxmemory yes and restart it without its data"}
+		return &Flaw{Text: "the replica " + s.Addr + " evicts keys, so it may be missing locks", Fix: advice.ResyncReplica}
 	}
 	return nil
 }
@@ -408,10 +402,10 @@ func (s *Server) checkReplication(master *Server) *Flaw {
 	case isKnown && why != "":
 		return &Flaw{
 			Text: fmt.Sprintf("%s cannot replicate from %s, where the user %q %s", s.Addr, master.Addr, name, why),
-			Fix:  fmt.Sprintf("correct masteruser and masterauth on %s with CONFIG SET, or the user on %s with ACL SETUSER, and update redis.conf", s.Addr, master.Addr),
+			Fix:  advice.FixReplicaLogin.With(s.Addr, master.Addr),
 		}
 	case isKnown && lacks != "":
-		return &Flaw{Text: fmt.Sprintf("the other servers cannot replicate from %s, because the user %q lacks %s there", master.Addr, name, lacks), Fix: grantIt}
+		return &Flaw{Text: fmt.Sprintf("the other servers cannot replicate from %s, because the user %q lacks %s there", master.Addr, name, lacks), Fix: advice.Grant}
 	}
 	return nil
 }
@@ -429,7 +423,7 @@ func (g Snapshot) CheckStranded(s *Server) error {
 	hadReplicas := s.Info["sync_full"] != "0" || s.Info["sync_partial_ok"] != "0"
 	isReplaced := hadReplicas && s.Info["master_link_down_since_seconds"] == "-1"
 	switch flaw := s.checkReplication(g.Servers[0]); {
-	case flaw != nil && (isReplaced || flaw.Fix == grantIt):
+	case flaw != nil && (isReplaced || flaw.Fix == advice.Grant):
 		return flaw
 	case isReplaced:
 		return fmt.Errorf("the server has not synced from its successor %s, which has too few replicas to grant locks: if this persists, run redlock doctor", g.Servers[0].Addr)

@@ -32,8 +32,8 @@ type Clock struct {
 	rate  float64
 }
 
-// buildClocks compiles the library into dir, the parent of the servers' directories.
-func buildClocks(ctx context.Context, dir string) error {
+// BuildClocks compiles the library into dir, the parent of the servers' directories.
+func BuildClocks(ctx context.Context, dir string) error {
 	compiler, err := exec.LookPath("cc")
 	if err != nil || runtime.GOOS != "linux" {
 		return fmt.Errorf("%w: clock faults require Linux and a C compiler, one of which is %w", ErrUnsupported, ErrMissing)
@@ -46,7 +46,8 @@ func buildClocks(ctx context.Context, dir string) error {
 	return nil
 }
 
-func newClock(path string) (*Clock, error) {
+// NewClock returns a correct clock that is stored at path.
+func NewClock(path string) (*Clock, error) {
 	file, err := os.Create(path)
 	if err != nil {
 		return nil, err
@@ -55,9 +56,9 @@ func newClock(path string) (*Clock, error) {
 	return c, c.Step(0)
 }
 
-// env returns the variables that make a server read this clock. The library's path is relative to the
+// Env returns the variables that make a server read this clock. The library's path is relative to the
 // server's directory, because LD_PRELOAD cannot contain spaces.
-func (c *Clock) env() []string {
+func (c *Clock) Env() []string {
 	return []string{"LD_PRELOAD=../shift.so", "QUORUMLOCK_CLOCK=" + c.file.Name()}
 }
 

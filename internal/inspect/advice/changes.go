@@ -1,0 +1,138 @@
+package advice
+
+// This file contains the advice that changes something. Each piece needs a row in TestAdvice.
+
+// These are the procedures that several pieces of advice name.
+const (
+	changeNodes    = "Change the list of nodes"
+	switchClients  = "Switch all clients at once"
+	changeReplicas = "Change the number of replicas"
+	reconfigure    = "Reconfigure a running server"
+	restartNode    = "Restart a node"
+)
+
+// Advice that corrects how a client reaches the nodes that it already has.
+var (
+	GivePassword    = change("provide the password with $REDLOCK_PASSWORD or --password-file")
+	UseSameDatabase = change("use the same database as your other clients; without one in the address, it is 0")
+	UseSameSettings = change("run doctor with all nodes, and with the same --max-ttl and --deployment as your clients")
+	FixLookup       = change("fix the credentials, permissions or address, as the message indicates")
+	FixAddress      = change("correct the address; see redlock doctor --help for the formats")
+	NameMaster      = change("use the address format redis://HOST:PORT?master_name=NAME")
+	UseMaster       = change("use its master's address, or redis://HOST:PORT?master_name=NAME with Sentinel; if a failover is in progress, wait")
+	ListOnce        = change("list each node only once, and check for host names or ports that lead to the same server")
+	UsePlain        = change("use Plain mode (--plain) and no username")
+	RaiseTimeout    = change("if this latency is normal, raise Config.NodeTimeout and --node-timeout to more than four round trips")
+)
+
+// Advice about TLS.
+var (
+	UseTLS           = change("if the port requires TLS, use --tls or rediss://; otherwise, check the server's log")
+	UseTLSPort       = change("if the port does not use TLS, connect to the node's tls-port, or use redis:// instead of rediss://; otherwise, " + CheckHang.text)
+	GiveCA           = change("pass the CA that signed the node's certificate with --tls-ca")
+	GiveCertificate  = change("if the node requires a client certificate, pass one that it accepts with --tls-cert and --tls-key; otherwise, check the server's log")
+	GiveServerName   = change("check the node's certificate; if it was issued for a different host name, pass that name with --tls-server-name")
+	Verify           = change("remove skip_verify from the address, and pass the CA with --tls-ca")
+	RenewCertificate = change("renew the certificate" + see("Renew certificates"))
+)
+
+// Advice that moves the locks to other servers.
+var (
+	AddNodes      = move("use three or five nodes")
+	UseOddCount   = move("use an odd number of nodes")
+	SeparateHosts = move("run each node on a separate machine")
+	StopEvictions = move("if the server stores nothing but locks, set maxmemory-policy noeviction; otherwise, move the locks to a server with that policy")
+)
+
+// These say how to move the locks. One of them follows every piece of advice whose [Do.Moves] is true.
+var (
+	ByNodesSet        = change("change the nodes with redlock nodes set before you change any client's addresses" + see(changeNodes))
+	ByStoppingClients = change("stop all clients before you change their addresses, because old and new clients would not exclude each other" + see(switchClients))
+)
+
+// Advice about the clients' addresses, mode and settings.
+var (
+	UseListedNodes = change("give all clients the addresses that redlock nodes prints; listing another server does not make it a node, so to add one, run redlock nodes set" +
+		see(changeNodes))
+	UseClusterAddress = change("stop any Plain clients of this address, then use a single address for the cluster: redis://HOST:PORT?cluster=true" + see(switchClients))
+	UseOneDatabase    = change("unless that is a separate deployment, stop its clients, and restart them with this database" + see(switchClients) +
+		"; afterward, run DEL quorumlock:meta quorumlock:nodes in the unused database")
+	JoinServers = change("list the nodes of only one deployment; if these servers belong together, stop all clients, " +
+		"and run DEL quorumlock:meta quorumlock:nodes on each server before you restart them" + see(switchClients))
+	UseFenced = change("if that would cause damage, and there is no proxy, use Fenced mode, which waits for replicas" + see("Move from Plain to Fenced"))
+	// SwitchClients takes what the clients should use instead.
+	SwitchClients = change("stop all clients, then restart them with %v" + see(switchClients))
+	// RaiseMaxTTL takes the nodes' MaxTTL.
+	RaiseMaxTTL = change("set MaxTTL to %v on all clients")
+	// LowerMaxTTL takes a MaxTTL and its restart wait.
+	LowerMaxTTL = change("if no client needs a TTL above %v, redlock nodes set --max-ttl %[1]v shortens the wait to %v" + see("Change MaxTTL or the deployment's name"))
+)
+
+// Advice about starting and stopping servers.
+var (
+	StartClient = change("for a new deployment, start a client, or run redlock init if no client has ever held a lock at these addresses; " +
+		"for a new node of an existing one, run redlock nodes set instead; if your clients use Plain mode, pass --plain")
+	StartOthers   = change("start the other nodes and make sure that they accept writes, even if some have to start empty" + see("When no majority of the nodes is left"))
+	StopOldServer = change("stop the old server, and make the node's address lead to the new one for all clients" + see("Replace a machine"))
+	Restart       = change("restart only one node at a time, and only when doctor reports no problem" + see(restartNode))
+	RestartPlain  = change("restart only one node at a time, and keep it stopped for 1.2 times the longest TTL or expiry" + see(restartNode))
+	Upgrade       = change("upgrade Redis on one server at a time" + see(restartNode))
+	CorrectClock  = change("have a time service slew the clock, and never step it, because a step makes held keys expire" + see("Correct a clock"))
+)
+
+// Advice about a server's settings and users.
+var (
+	Grant     = change("grant the missing permissions with ACL SETUSER, and update redis.conf" + see(reconfigure))
+	GrantInfo = change("grant +info with ACL SETUSER, and update redis.conf" + see(reconfigure) +
+		"; if your provider hides the run ID, never restart a node while clients are running")
+	RestoreDefaultUser = change("move any programs that use the default user to a user of their own, then turn it off and give it all permissions" +
+		see("Restore the default user's permissions"))
+	RestoreDurability = change("restore the setting with CONFIG SET and in redis.conf, or else clear the durable mark" + see("Make the nodes no longer durable"))
+	AddMemory         = change("raise maxmemory if the machine has memory to spare, or else add memory; locks need about 10 MB" + see(reconfigure))
+	KeepWriting       = change("if you monitor the snapshots in another way, run CONFIG SET stop-writes-on-bgsave-error no, and update redis.conf" + see(reconfigure))
+	SyncAtOnce        = setEverywhere("repl-diskless-sync-delay 0")
+	AllowMissingSlots = setEverywhere("cluster-require-full-coverage no")
+	PinReplicas       = setEverywhere("cluster-allow-replica-migration no")
+)
+
+func setEverywhere(setting string) Do {
+	return change("run CONFIG SET " + setting + " on all servers, and update redis.conf" + see(reconfigure))
+}
+
+// Advice about replicas and shards.
+var (
+	SetReplicas = change("give every node the same number of replicas, and set it with redlock nodes set --replicas N; " +
+		"with only one replica, a node grants no locks while either server is down" + see(changeReplicas))
+	// RestoreReplicas takes the number of replicas that remain.
+	RestoreReplicas = change("restart the replicas that are down, and wait for their full sync; " +
+		"only if they are permanently gone and none was promoted, run redlock nodes set --replicas %v" + see(changeReplicas))
+	AddReplica = change("add a second replica, then run redlock nodes set --replicas 2" + see(changeReplicas))
+	AddZone    = change("add a second replica to each shard, so that it has a server in each of three zones, then run redlock nodes set --replicas 2" + see(changeReplicas) +
+		"; if a zone is already lost and you cannot wait for it" + thenSee("Recover a one-replica cluster from a lost zone"))
+	SeparateSlots = change("use at least three shards, and keep slots 5382, 10864 and 16340 on different ones" + see("Move a slot to another shard"))
+)
+
+// Advice about a Sentinel group.
+var (
+	PromoteAgain = change("wait a minute for the failover to finish; if this persists" + thenSee("If the failover is killed"))
+	// DetectSooner takes a TTL, and a number of milliseconds.
+	DetectSooner = change("unless all your TTLs are at least %v, or your network is unreliable, run SENTINEL SET NAME down-after-milliseconds %v on each Sentinel")
+	CopyUser     = change("copy the master's rules for this user with ACL SETUSER, and update redis.conf" + see(reconfigure))
+	CopyLimits   = change("give it the master's maxmemory, maxmemory-policy and min-replicas-to-write with CONFIG SET, and update redis.conf" + see(reconfigure))
+	// FixReplicaLogin takes the addresses of the replica and the master.
+	FixReplicaLogin  = change("correct masteruser and masterauth on %v with CONFIG SET, or the user on %v with ACL SETUSER, and update redis.conf" + see(reconfigure))
+	FixSentinelLogin = change("check the user on the first; then set sentinel-user and sentinel-pass on the second with SENTINEL CONFIG SET, " +
+		"even if they are correct, so that it reconnects")
+	RaisePriority   = change("raise the priority of one with CONFIG SET, and update redis.conf" + see(reconfigure))
+	MakeReadOnly    = change("unless another program writes to it, run CONFIG SET replica-read-only yes on it, and update redis.conf" + see(reconfigure))
+	ServeStaleData  = change("run CONFIG SET replica-serve-stale-data yes on it for the duration of the failover" + see(reconfigure))
+	ResyncReplica   = change("set replica-ignore-maxmemory yes in its redis.conf, and restart it without its data while it is a replica" + see("Restart a Sentinel group"))
+	RestoreCommands = change("remove the rename-command line, and restrict the command with ACL rules instead" + see("Restart a Sentinel group") +
+		"; until the master has restarted, fail over with SENTINEL FAILOVER, which causes a restart wait")
+)
+
+// Advice about tickets and finished jobs.
+var (
+	RepairAsAdmin = change("whenever a node loses its data, run redlock nodes set with the current nodes, as a Redis user that can read all keys")
+	FreeTicket    = change("once no work is running under that ticket, free the key with redlock unlock TICKET or redlock unlock --force KEY")
+)

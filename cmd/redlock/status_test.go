@@ -59,7 +59,7 @@ func TestCanStopBesideSlowClocks(t *testing.T) {
 		{"a,b,c,d,e", "de", "e"},
 	} {
 		inWorld(t, func(w *world) {
-			t.Setenv("REDLOCK_ADDRS", c.addrs)
+			w.Setenv("REDLOCK_ADDRS", c.addrs)
 			for _, name := range c.slow {
 				w.nodes[name-'a'].SetAhead(-2 * time.Minute)
 			}
@@ -215,7 +215,7 @@ func TestReadyIsCheapBesideOtherKeys(t *testing.T) {
 			}
 		}
 
-		t.Setenv("TMPDIR", filepath.Join(w.TempDir(), "missing"))
+		w.Setenv("TMPDIR", filepath.Join(w.TempDir(), "missing"))
 		w.expect(w.run("status", "--ready", "a"), exitPass, "every check scans all keys")
 	})
 }

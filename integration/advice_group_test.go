@@ -120,6 +120,7 @@ var replicaAdvice = []adviceRow{
 func sentinelGroup(s *site) {
 	s.setUpSentinel()
 	s.becomeAdmin()
+	exporting("REDLOCK_SENTINEL_USER=admin", "REDLOCK_SENTINEL_PASSWORD_FILE=admin-password")(s)
 }
 
 func (s *site) replicas() []*machine { return without(s.servers(), s.masters()) }
@@ -395,7 +396,7 @@ var clusterAdvice = slowRows(clusterWithReplicas(2), []adviceRow{
 			slot, err := s.masters()[0].do("CLUSTER", "KEYSLOT", "orders/last-job").Int()
 			testutil.Must(s.t, err)
 			s.exportAddresses(s.masterOf(slot).addr())
-			s.flags = "--plain"
+			s.flags = "--plain --replicas 0"
 		},
 		follow: func(s *site, text string) {
 			s.switchClients(func() {

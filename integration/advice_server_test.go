@@ -167,33 +167,28 @@ var serverAdvice = []adviceRow{
 		follow:  addFlags("--plain"),
 	},
 	{
-		name: "one node is empty and one is down", says: says(advice.StartOthers), procedure: "When no majority of the nodes is left", slow: true,
+		name: "one node is empty and one is down", says: says(advice.StartOthers), procedure: "When no majority of the nodes is left", slow: true, emptiesNode: true,
 		provoke: func(s *site) {
-			s.clients.truce.Lock()
 			crash(s.nodes[0])
 			shutDown(s.nodes[1])
 			startEmpty(s.nodes[0])
 		},
 		follow: func(s *site, _ string) {
-			defer s.clients.truce.Unlock()
 			s.recoverBy(func() { boot(s.nodes[1]) })
 		},
 	},
 	{
-		name: "two servers for one node", says: says(advice.StopOldServer), procedure: "Replace a machine", slow: true,
+		name: "two servers for one node", says: says(advice.StopOldServer), procedure: "Replace a machine", slow: true, emptiesNode: true,
 		provoke: func(s *site) {
-			s.clients.truce.Lock()
 			s.moveAddress(s.nodes[0], s.machines[3])
 		},
 		follow: func(s *site, _ string) {
-			defer s.clients.truce.Unlock()
 			s.follow("Replace a machine", skipped, func(*step) { shutDown(s.machines[3]) }, skipped, typed)
 		},
 	},
 	{
-		name: "a server of another deployment", reports: "belongs to another deployment", slow: true,
+		name: "a server of another deployment", reports: "run DEL", slow: true, emptiesNode: true,
 		provoke: func(s *site) {
-			s.clients.truce.Lock()
 			stranger := s.machines[3]
 			startEmpty(stranger)
 			s.exits(0, "REDLOCK_ADDRS=10.0.0.4 redlock init")
@@ -201,7 +196,6 @@ var serverAdvice = []adviceRow{
 			takePlace(stranger, s.nodes[0])
 		},
 		follow: func(s *site, text string) {
-			defer s.clients.truce.Unlock()
 			s.exits(0, "admin 10.0.0.1 "+s.quote(text, `DEL( quorumlock:\w+)+`))
 			s.exits(0, "until redlock doctor; do sleep 5; done")
 		},
@@ -215,22 +209,19 @@ var serverAdvice = []adviceRow{
 		setUp: withClocks(11*time.Second, 0, 0), follow: slewClocks,
 	},
 	{
-		name: "a clock that is hours ahead", says: says(advice.CorrectClock), slow: true,
+		name: "a clock that is hours ahead", says: says(advice.CorrectClock), slow: true, emptiesNode: true,
 		setUp:   withClocks(0, 0, 0),
 		provoke: func(s *site) { testutil.Must(s.t, s.nodes[0].clock.Step(5*time.Hour)) },
 		follow: func(s *site, _ string) {
 			s.wantOutput(procedures(s.t)[correctClock], "[replace that machine](#replace-a-machine)")
 			s.nodes[0].clock = nil
 			crash(s.nodes[0])
-			s.clients.truce.Lock()
-			defer s.clients.truce.Unlock()
 			s.follow("Replace a machine", skipped, skipped, func(*step) { startEmpty(s.nodes[0]) }, typed)
 		},
 	},
 	{
-		name: "keys that the user cannot read", says: says(advice.RepairAsAdmin), remains: true, slow: true,
+		name: "keys that the user cannot read", says: says(advice.RepairAsAdmin), remains: true, slow: true, emptiesNode: true,
 		provoke: func(s *site) {
-			s.clients.truce.Lock()
 			for _, n := range s.nodes {
 				n.must("ACL", "SETUSER", "monitor", "on", ">PASSWORD", "~quorumlock:*", "&*", "+@all")
 			}
@@ -241,7 +232,6 @@ var serverAdvice = []adviceRow{
 			exporting("REDLOCK_USER=monitor", "REDLOCK_PASSWORD_FILE=password")(s)
 		},
 		follow: func(s *site, text string) {
-			defer s.clients.truce.Unlock()
 			s.exports = nil
 			s.exits(0, s.quote(text, "redlock nodes set")+" "+addresses(s.nodes))
 			s.wantKeys(s.nodes...)
@@ -249,16 +239,14 @@ var serverAdvice = []adviceRow{
 		},
 	},
 	{
-		name: "a ticket in doubt", says: says(advice.FreeTicket), slow: true,
+		name: "a ticket in doubt", says: says(advice.FreeTicket), slow: true, emptiesNode: true,
 		provoke: func(s *site) {
 			s.exits(0, "redlock lock --for 1h orders/doubt >doubt")
 			s.nodes[1].must("DEL", "orders/doubt")
-			s.clients.truce.Lock()
 			crash(s.nodes[0])
 			startEmpty(s.nodes[0])
 		},
 		follow: func(s *site, text string) {
-			defer s.clients.truce.Unlock()
 			s.try(strings.Replace(s.quote(text, "redlock unlock TICKET"), "TICKET", `"$(cat doubt)"`, 1)) // It cannot confirm the release.
 			s.exits(0, "redlock run --wait 1m orders/doubt -- true")
 		},

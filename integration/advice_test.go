@@ -32,8 +32,9 @@ type adviceRow struct {
 	provoke func(*site) // optional
 	follow  func(s *site, advice string)
 
-	remains bool // the finding describes the deployment, so following it does not remove it
-	slow    bool // the row waits out restart waits, or starts many servers
+	remains     bool // the finding describes the deployment, so following it does not remove it
+	emptiesNode bool // a node loses its data, so rivals pause until its keys are repaired; see clients.truce
+	slow        bool // the row waits out restart waits, or starts many servers
 }
 
 func says(all ...advice.Do) []advice.Do { return all }
@@ -58,32 +59,46 @@ func TestAdvice(t *testing.T) {
 			row.setUp(s)
 			s.startBystanders()
 
-			if row.provoke != nil {
-				row.provoke(s)
-			}
-			var found string
-			s.await("the finding", func() (err error) {
-				found, err = row.find(s)
-				return err
-			})
-			s.logf("doctor says: %s", found)
-
-			row.follow(s, found)
-			if row.procedure != "" && !(slices.Contains(named(found), row.procedure) && slices.Contains(s.followed, row.procedure)) {
-				t.Errorf("the advice names %q and the test has followed %q, want %q in both", named(found), s.followed, row.procedure)
-			}
-			s.await("the finding to disappear", func() error {
-				if again, err := row.find(s); err == nil && !row.remains {
-					return fmt.Errorf("doctor still says: %s", again)
-				}
-				return nil
-			})
-
+			row.run(s)
 			s.await("doctor to pass", func() error { return s.succeeds("redlock doctor") })
 			s.wantBystandersUnharmed()
 			s.judge()
 		})
 	}
+}
+
+// run provokes the finding, follows its advice, and waits until it has disappeared.
+func (row adviceRow) run(s *site) {
+	if row.emptiesNode {
+		s.clients.truce.Lock()
+		defer s.clients.truce.Unlock()
+	}
+
+	if row.provoke != nil {
+		row.provoke(s)
+	}
+	var found string
+	s.await("the finding", func() (err error) {
+		found, err = row.find(s)
+		return err
+	})
+	s.logf("doctor says: %s", found)
+
+	row.follow(s, found)
+	isAsAdvised := slices.Contains(named(found), row.procedure) && slices.Contains(s.followed, row.procedure)
+	if row.procedure != "" && !isAsAdvised {
+		s.t.Errorf("the advice names %q and the test has followed %q, want %q in both", named(found), s.followed, row.procedure)
+	}
+
+	if row.remains {
+		return
+	}
+	s.await("the finding to disappear", func() error {
+		if again, err := row.find(s); err == nil {
+			return fmt.Errorf("doctor still says: %s", again)
+		}
+		return nil
+	})
 }
 
 // All advice that changes something has a row, which follows a procedure if the advice names one.

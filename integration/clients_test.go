@@ -22,6 +22,7 @@ type clients struct {
 	leases    sync.Map // the latest lease on each key
 	left      int      // number of attempts by leaveKeys
 	ticket    string   // the key of the last ticket
+	hadPlain  bool     // some leases in the history have no fencing token
 
 	// truce is write-locked to pause all attempts on the keys in kept. An attempt briefly takes the key
 	// on a node that is missing it, and doctor copies a lock only if the key is free.
@@ -48,6 +49,10 @@ func (s *site) now() time.Duration { return time.Since(s.began) }
 // restartClients restarts the processes one by one, with the site's current addresses and settings.
 func (s *site) restartClients() {
 	s.t.Helper()
+	if s.config.Mode == redlock.Plain {
+		s.clients.hadPlain = true
+	}
+
 	for i, old := range s.clients.processes {
 		old.end()
 		ctx, stop := context.WithCancel(s.t.Context())
@@ -225,7 +230,7 @@ func (s *site) judge() {
 	s.t.Helper()
 	s.stopClients()
 	checks := []string{"exclusion", "fences"}
-	if s.config.Mode == redlock.Plain {
+	if s.clients.hadPlain {
 		checks = checks[:1]
 	}
 

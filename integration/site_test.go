@@ -232,12 +232,12 @@ func (s *site) wantOutput(output, text string) {
 // await waits until a function returns no error.
 func (s *site) await(what string, check func() error) {
 	s.t.Helper()
-	deadline := time.Now().Add(patience)
+	began := time.Now()
 	for err := check(); err != nil; err = check() {
-		if time.Now().After(deadline) {
+		if time.Since(began) > patience {
 			s.t.Fatalf("waited in vain for %s: %v", what, err)
 		}
-		time.Sleep(50 * time.Millisecond)
+		time.Sleep(50*time.Millisecond + time.Since(began)/20) // A check may start a process.
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 	"github.com/quorumlock/quorumlock/internal/inspect/failover"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/testutil"
@@ -255,7 +256,7 @@ func TestReplicasWithAWrongPasswordCanStop(t *testing.T) {
 func TestAdviceWithoutAMaster(t *testing.T) {
 	g := startSlowGroup(t)
 	g.send(g.servers[:1], "REPLICAOF", "127.0.0.1", 0)
-	if got := fmt.Sprint(g.doctor()); !strings.Contains(got, "REPLICAOF NO ONE") || strings.Contains(got, "address") {
+	if got := fmt.Sprint(g.doctor()); !strings.Contains(got, advice.PromoteAgain.String()) || strings.Contains(got, "address") {
 		t.Errorf("got %s", got)
 	}
 }

@@ -96,9 +96,22 @@ func freeFiles() headroom {
 	if unix.Getrlimit(unix.RLIMIT_NOFILE, &limit) != nil || limit.Cur >= math.MaxInt32 {
 		return unlimited
 	}
-	open, _ := os.ReadDir("/dev/fd")
 	return headroom{
-		free: int(limit.Cur) - len(open),
+		free: int(limit.Cur) - openFiles(),
 		name: fmt.Sprintf("the limit of %d open files: raise LimitNOFILE or ulimit -n", limit.Cur),
 	}
+}
+
+// openFiles returns the number of files that this process has open, or 0 if that is unknown.
+func openFiles() int {
+	dir, err := os.Open("/dev/fd")
+	if err != nil {
+		return 0
+	}
+	defer dir.Close()
+
+	// If the file system reports no type for an entry, ReadDir calls lstat on it, and stops at the first
+	// error. On macOS, that call acts on the descriptor itself, and can fail.
+	names, _ := dir.Readdirnames(0)
+	return len(names)
 }

@@ -5,12 +5,15 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"log"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/alicebob/miniredis/v2"
 	"github.com/rogpeppe/go-internal/testscript"
@@ -26,7 +29,7 @@ func TestMain(m *testing.M) {
 		os.Exit(run())
 	}
 	_ = flag.Set("test.parallel", "8") // the scripts mostly wait
-	testscript.Main(m, map[string]func(){"redlock": func() {
+	testscript.Main(m, map[string]func(){"stop-after": stopAfter, "redlock": func() {
 		verb, _, err := newRoot().Find(os.Args[1:])
 		tries := verb.Name() != setVerb && verb.Name() != spreadVerb && (verb.Name() != "run" || slices.Contains(os.Args, "-n"))
 		if err == nil && tries && verb.Flags().Lookup("node-timeout") != nil {
@@ -34,6 +37,29 @@ func TestMain(m *testing.M) {
 		}
 		main()
 	}})
+}
+
+// stopAfter is the program "stop-after DURATION COMMAND...". It replaces timeout(1), which macOS lacks: after
+// DURATION it sends SIGTERM, waits for the command, and exits with 124.
+func stopAfter() {
+	limit, err := time.ParseDuration(os.Args[1])
+	if err != nil {
+		log.Fatal(err)
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), limit)
+	defer cancel()
+
+	cmd := exec.CommandContext(ctx, os.Args[2], os.Args[3:]...)
+	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
+	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
+	if err := cmd.Run(); cmd.ProcessState == nil {
+		log.Fatal(err)
+	}
+
+	if ctx.Err() != nil {
+		os.Exit(124)
+	}
+	os.Exit(cmd.ProcessState.ExitCode())
 }
 
 // TestScripts runs every script in testdata.

@@ -1,6 +1,7 @@
 package testbed
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/base64"
@@ -80,10 +81,13 @@ type fakeEngine struct {
 	log   string // of every container
 	exits bool   // every container exits at once
 	info  string // the reply to /info
+	// refusal, if set, makes pulls fail. It is sent as progress, as Podman does.
+	refusal string
 
 	mu       sync.Mutex // guards the fields below
 	hasImage bool
-	pulls    []string // the user of each pull
+	pulls    []string // the user or identity token of each pull
+	tag      string   // of the last pull
 	created  []docker.Config
 }
 
@@ -110,13 +114,16 @@ func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, e.info)
 	case is("/kill") && e.exits:
 		http.Error(w, "container state improper", http.StatusInternalServerError)
-	case is("/redis:8/json") && !e.hasImage:
+	case strings.Contains(r.URL.Path, "/images/") && is("/json") && !e.hasImage:
 		http.NotFound(w, r)
+	case is("/images/create") && e.refusal != "":
+		fmt.Fprintln(w, e.refusal)
 	case is("/images/create"):
 		var login docker.AuthConfiguration
 		text, _ := base64.URLEncoding.DecodeString(r.Header.Get("X-Registry-Auth"))
 		_ = json.Unmarshal(text, &login)
-		e.pulls = append(e.pulls, login.Username)
+		e.pulls = append(e.pulls, cmp.Or(login.IdentityToken, login.Username))
+		e.tag = r.FormValue("tag")
 		e.hasImage = true
 		w.Header().Set("Content-Type", "application/json")
 		fmt.Fprint(w, `{"status": "Pull complete"}`)
@@ -196,21 +203,40 @@ func TestRootlessEngine(t *testing.T) {
 // All nodes share one pull, which uses the user's login and shows its progress, with or without the docker command.
 func TestPull(t *testing.T) {
 	dir := t.TempDir()
-	config := fmt.Sprintf(`{"auths": {"images.test": {"auth": %q}}}`, base64.StdEncoding.EncodeToString([]byte("dev:secret")))
-	testutil.Must(t, os.WriteFile(filepath.Join(dir, "config.json"), []byte(config), 0o600))
+	write := func(name, text string) {
+		testutil.Must(t, os.MkdirAll(filepath.Join(dir, filepath.Dir(name)), 0o700))
+		testutil.Must(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o700))
+	}
+	login := func(user string) string { return base64.StdEncoding.EncodeToString([]byte(user + ":secret")) }
+	write("config.json", fmt.Sprintf(`{"credHelpers": {"helped.test": "token", "broken.test": "missing"}, "auths": {
+		"images.test": {"auth": %q}, "https://index.hub.test/v1/": {"auth": %q}, "https://url.test:5000/v2/": {"auth": %q},
+		"token.test": {"auth": %[1]q, "identitytoken": "stored token"}}}`, login("dev"), login("hub"), login("url")))
+	write("helper/docker-credential-token", "#!/bin/sh\n"+`echo '{"Username": "<token>", "Secret": "helper token"}'`)
+	write("podman/docker", "#!/bin/sh\necho short name did not resolve >&2\nexit 125\n")
 	t.Setenv("DOCKER_CONFIG", dir)
 	t.Setenv("HOME", dir)
 
+	digest := "sha256:" + strings.Repeat("a", 64)
 	for _, c := range []struct{ path, image, user string }{
 		{os.Getenv("PATH"), "images.test/redis:8", "dev"},
+		{filepath.Join(dir, "podman"), "redis:8", "hub"},
+		{filepath.Join(dir, "helper"), "helped.test/redis:8", "helper token"},
 		{"", "images.test/redis:8", "dev"},
-		{"", "redis:8", "dev"},
-		{"", "acme/redis:8", "dev"},
+		{"", "images.test/redis@" + digest, "dev"},
+		{"", "images.test/redis:8@" + digest, "dev"},
+		{"", "redis:8", "hub"},
+		{"", "acme/redis:8", "hub"},
+		{"", "hub.test/library/redis:8", "hub"},
+		{"", "index.hub.test/library/redis:8", "hub"},
+		{"", "url.test:5000/redis:8", "url"},
+		{"", "token.test/redis:8", "stored token"},
+		{"", "url.test/redis:8", ""},
+		{"", "broken.test/redis:8", ""},
 		{"", "other.test/redis:8", ""},
 		{"", "localhost/redis:8", ""},
 	} {
 		t.Setenv("PATH", c.path)
-		engine := &fakeEngine{exits: true, info: `{"IndexServerAddress": "images.test"}`}
+		engine := &fakeEngine{exits: true, info: `{"IndexServerAddress": "https://index.hub.test/v1/"}`}
 		engine.serve(t)
 		t.Setenv("QUORUMLOCK_REDIS_IMAGE", c.image)
 
@@ -220,13 +246,16 @@ func TestPull(t *testing.T) {
 		if !slices.Equal(engine.pulls, []string{c.user}) || !strings.Contains(log.String(), "Pull complete") {
 			t.Errorf("%+v: got pulls by %q, the progress %q, and %v", c, engine.pulls, &log, err)
 		}
+		if !strings.HasSuffix(c.image, engine.tag) {
+			t.Errorf("%+v: got the tag %q", c, engine.tag)
+		}
 		engine.mu.Unlock()
 	}
 }
 
 // Falling back would test another Redis than the one that the user has named.
 func TestFailedPullDoesNotFallBack(t *testing.T) {
-	(&fakeEngine{}).serve(t)
+	(&fakeEngine{refusal: "manifest unknown"}).serve(t)
 	dir := t.TempDir()
 	t.Setenv("PATH", dir)
 	testutil.Must(t, os.WriteFile(filepath.Join(dir, "docker"), []byte("#!/bin/sh\necho no such image >&2\nexit 1\n"), 0o700))

@@ -12,10 +12,11 @@ import (
 
 // killGroup kills the process group of a command that was passed to bind.
 func killGroup(cmd *exec.Cmd) error {
-	if err := syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL); !errors.Is(err, syscall.ESRCH) {
-		return err
+	err := syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL)
+	if errors.Is(err, syscall.ESRCH) || errors.Is(err, syscall.EPERM) { // macOS reports EPERM if only zombies are left.
+		return nil
 	}
-	return nil
+	return err
 }
 
 // lastLine returns the last line of a process's output, for use in an error message.

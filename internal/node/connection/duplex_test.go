@@ -104,6 +104,7 @@ func newExchange(t *testing.T, seed uint64, server *echoServer) *exchange {
 		Guest:  e,
 
 		AvoidsHello: true,
+		neverIdle:   true, // An echoServer's reads do not wait for a command.
 	})
 	return e
 }

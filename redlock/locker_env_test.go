@@ -2,7 +2,6 @@ package redlock_test
 
 import (
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -62,7 +61,7 @@ func TestDialEnvErrors(t *testing.T) {
 	for want, variables := range map[string][]string{
 		"redlock: no nodes: set REDLOCK_ADDRS": nil,
 		`invalid REDLOCK_MAX_TTL "10"`:         {"ADDRS=a", "MAX_TTL=10"},
-		"the password file":                    {"ADDRS=a", "PASSWORD_FILE=" + filepath.Join(t.TempDir(), "sesame")},
+		"the password file":                    {"ADDRS=a", "PASSWORD_FILE=testdata/sesame"},
 		"the address of node 2":                {"ADDRS=a,locks:sesame@b:x"},
 		"REDLOCK_TLS":                          {"ADDRS=a", "TLS=maybe"},
 	} {

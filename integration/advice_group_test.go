@@ -193,7 +193,8 @@ var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 			s.masters()[0].must("REPLICAOF", "127.0.0.1", s.machines[0].port)
 		},
 		follow: func(s *site, _ string) {
-			s.follow("If the failover is killed", skipped, func(st *step) { st.run("SERVER", s.servers()[0].cli()) }, skipped)
+			onMaster := func(st *step) { st.run("OLD-MASTER", s.servers()[0].cli(), "SERVER", s.servers()[0].cli()) }
+			s.follow("If the failover is killed", skipped, onMaster, onMaster)
 		},
 	},
 	{

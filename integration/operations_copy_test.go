@@ -4,6 +4,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"testing"
 
 	"github.com/quorumlock/quorumlock/internal/testutil"
 )
@@ -72,6 +73,28 @@ func (s *site) clone(originals, copies []*machine) {
 	s.separate(copies)
 }
 
+// forCluster begins the commands that separate the clone of a cluster.
+const forCluster = "for key in"
+
+// A cluster forgets its identity through the procedure's commands, and becomes another deployment. A cluster
+// without clients stands in for the clone.
+func TestSeparateCluster(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	s := newSite(t)
+	clusterWithReplicas(2)(s)
+	s.stopClients()
+	s.exports = append(s.exports, "REDLOCK_DEPLOYMENT=staging", "REDLOCK_MAX_TTL="+shortTTL.String())
+	s.wantOutput(s.exits(1, "redlock doctor"), `set up for Deployment ""`)
+
+	_, commands, _ := strings.Cut(s.commandsOf(separateClone, 2), forCluster)
+	for _, m := range s.masters() {
+		s.exits(0, forCluster+commands, "NODE", m.cli())
+	}
+	s.exits(0, s.commandsOf(separateClone, 3))
+	s.wantOutput(s.exits(0, "redlock nodes"), `deployment "staging"`)
+}
+
 // startCopies starts servers from the files of running ones.
 func startCopies(originals, copies []*machine) {
 	for i, original := range originals {
@@ -94,6 +117,7 @@ func (s *site) separate(copies []*machine) {
 			s.exports = append(slices.Clone(production), settings, "REDLOCK_MAX_TTL="+shortTTL.String())
 		},
 		func(st *step) {
+			st.commands, _, _ = strings.Cut(st.commands, forCluster)
 			for _, m := range copies {
 				st.run("NODE", m.cli())
 			}

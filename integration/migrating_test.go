@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -11,11 +12,278 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
 // This file tests the advice in migrating.md that needs no other library. See also peers/move_test.go.
+
+// The guide's code before the rollout is the code in this file.
+func TestCodeOfTheMigration(t *testing.T) {
+	guide, _, _ := strings.Cut(read(t, "../docs/migrating.md"), "\n## Roll it out\n")
+	tested := normalize(read(t, "migrating_test.go"))
+	code := blocks(guide, "go")
+	for _, block := range code {
+		if !strings.Contains(tested, normalize(block)) {
+			t.Errorf("no test contains the guide's code:\n%s", block)
+		}
+	}
+	if len(code) != 4 {
+		t.Errorf("got %d blocks of Go, want a configuration, a renewal loop and two ways to retry", len(code))
+	}
+}
+
+func withRenewal(ctx context.Context, locker *redlock.Locker, key string, d, every time.Duration, work func(context.Context) error) error {
+	return locker.WithExpiry(d).Do(ctx, key, func(ctx context.Context, lease *redlock.Lease) error {
+		go func() {
+			ticks := time.Tick(every)
+			for {
+				select {
+				case <-ticks:
+					// A failed renewal is retried in the background. If the lease is lost, ctx is canceled.
+					_ = lease.ExtendFor(context.WithoutCancel(ctx), d)
+				case <-lease.Done():
+					return
+				}
+			}
+		}()
+
+		return work(ctx) // must stop when ctx is canceled
+	})
+}
+
+func lockWithRetries(ctx context.Context, locker *redlock.Locker, key string, d time.Duration, n int, delay time.Duration) (*redlock.Lease, error) {
+	lease, err := locker.WithExpiry(d).TryLock(ctx, key)
+	for try := 1; try < n && err != nil && ctx.Err() == nil; try++ {
+		select {
+		case <-time.After(delay):
+		case <-ctx.Done(): // TryLock reports the error.
+		}
+		lease, err = locker.WithExpiry(d).TryLock(ctx, key)
+	}
+	return lease, err
+}
+
+func lockOrFailEarly(ctx context.Context, locker *redlock.Locker, key string, d time.Duration) (*redlock.Lease, error) {
+	lease, err := locker.WithExpiry(d).TryLock(ctx, key)
+	if errors.Is(err, redlock.ErrHeld) {
+		lease, err = locker.WithExpiry(d).Lock(ctx, key)
+	}
+	return lease, err
+}
+
+// renewing returns the guide's renewal loop as a snippet.
+func renewing(d, every time.Duration) snippet {
+	return func(ctx context.Context, locker *redlock.Locker, work workFunc) error {
+		return withRenewal(ctx, locker, "leader", d, every, work)
+	}
+}
+
+// The renewal loop never has two leaders, for any expiry and interval, and wherever between two ticks a fault
+// begins. If the interval is at most half the expiry, the leader stays in office until the fault.
+func TestRenewalLoop(t *testing.T) {
+	t.Parallel()
+	for _, d := range []time.Duration{100 * time.Millisecond, time.Second, 8 * time.Second, 10 * time.Second, 30 * time.Second, time.Minute} {
+		for _, every := range []time.Duration{d / 10, d / 2, d * 9 / 10, d, 2 * d} {
+			for _, phase := range []time.Duration{every / 20, every * 19 / 20} {
+				t.Run(fmt.Sprintf("expiry=%v,every=%v,phase=%v", d, every, phase), func(t *testing.T) {
+					if d != 8*time.Second || every == d/10 {
+						testutil.Sweep(t)
+					}
+					eachFault(t, bothModes, func(t *testing.T, c *contest, fault func()) {
+						c.start(renewing(d, every))
+						time.Sleep(max(d, every) + every + phase)
+						if every <= d/2 {
+							c.wantOneTerm()
+						}
+
+						fault()
+						time.Sleep(2 * d)
+						c.nodes.Heal()
+						c.wantNewTerm(2 * d)
+						c.wantNoOverlap()
+					})
+				})
+			}
+		}
+	}
+}
+
+// This is why the guide does not let the loop decide whether the work continues.
+func TestCheckingOnEachTickGivesTwoLeaders(t *testing.T) {
+	t.Parallel()
+	const d, every = 30 * time.Second, 20 * time.Second
+	checkOnEachTick := func(ctx context.Context, locker *redlock.Locker, work workFunc) error {
+		lease, err := locker.WithExpiry(d).Lock(ctx, "leader")
+		if err != nil {
+			return err
+		}
+		defer lease.Unlock(ctx)
+
+		ctx, stop := context.WithCancel(ctx)
+		go func() {
+			defer stop()
+			for ticks := time.Tick(every); lease.Err() == nil; _ = lease.ExtendFor(ctx, d) {
+				select {
+				case <-ticks:
+				case <-ctx.Done():
+					return
+				}
+			}
+		}()
+		return work(ctx)
+	}
+
+	for _, mode := range bothModes {
+		synctest.Test(t, func(t *testing.T) {
+			c := newContest(t, mode)
+			c.start(checkOnEachTick)
+			c.nodes.CutOff(c.first)
+			time.Sleep(2 * d)
+			if c.finish() == 0 {
+				t.Errorf("%v: the leaders did not overlap", mode)
+			}
+		})
+	}
+}
+
+// The loop rides out a short outage, even if a tick falls into it. After a long one, it reports ErrLost.
+func TestRenewalLoopThroughAnOutage(t *testing.T) {
+	t.Parallel()
+	for _, mode := range bothModes {
+		for outage, want := range map[time.Duration]error{5 * time.Second: nil, 10 * time.Second: redlock.ErrLost} {
+			synctest.Test(t, func(t *testing.T) {
+				nodes := redlocktest.Start(t, 3)
+				locker := nodes.Locker(redlock.Config{Mode: mode})
+				err := withRenewal(t.Context(), locker, "leader", 30*time.Second, 10*time.Second, func(ctx context.Context) error {
+					time.Sleep(8 * time.Second)
+					nodes.Disconnect()
+					time.Sleep(outage)
+					nodes.Heal()
+					timing.Sleep(ctx, time.Minute)
+					return nil
+				})
+				wantErr(t, err, want)
+			})
+		}
+	}
+}
+
+// Work that takes a while to shut down keeps its lock until it returns.
+func TestRenewalLoopDuringAShutdown(t *testing.T) {
+	t.Parallel()
+	for _, mode := range bothModes {
+		synctest.Test(t, func(t *testing.T) {
+			c := newContest(t, mode)
+			ctx, cancel := context.WithCancel(t.Context())
+			err := withRenewal(ctx, c.first, "leader", 8*time.Second, 4*time.Second, func(context.Context) error {
+				cancel()
+				time.Sleep(20 * time.Second)
+				_, err := c.rival.TryLock(t.Context(), "leader")
+				return err
+			})
+			wantErr(t, err, redlock.ErrHeld)
+			unlock(t, lock(t, c.rival, "leader"))
+		})
+	}
+}
+
+// However long its expiry, a Fenced key is free after an outage of one TTL. A Plain key stays locked.
+func TestOutageBesideALongExpiry(t *testing.T) {
+	t.Parallel()
+	for _, test := range []struct {
+		mode   redlock.Mode
+		outage time.Duration
+		rival  error
+	}{
+		{redlock.Fenced, 5 * time.Second, redlock.ErrHeld},
+		{redlock.Fenced, 10 * time.Second, nil},
+		{redlock.Plain, 10 * time.Minute, redlock.ErrHeld},
+	} {
+		t.Run(fmt.Sprint(test.mode, "/", test.outage), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newContest(t, test.mode)
+				lease := lock(t, c.first.WithExpiry(time.Hour), "k")
+				time.Sleep(3 * time.Second)
+
+				c.nodes.Disconnect()
+				time.Sleep(test.outage)
+				c.nodes.Heal()
+				_, err := c.rival.WithMaxWait(15*time.Second).Lock(t.Context(), "k")
+				wantErr(t, err, test.rival)
+				if isHeld := lease.Err() == nil; isHeld != (test.rival != nil) {
+					t.Errorf("the lease reports %v, although the rival got %v", lease.Err(), err)
+				}
+			})
+		})
+	}
+}
+
+// In place of WithSetNXOnExtend, a lease restores its key while a majority has it. Otherwise it is lost, and
+// the holder can lock again.
+func TestKeyThatNodesHaveLost(t *testing.T) {
+	t.Parallel()
+	for _, mode := range bothModes {
+		for _, test := range []struct {
+			nodes    int
+			restarts [][]int
+			want     error
+		}{
+			{3, [][]int{{0}, {1}, {2}}, nil},
+			{3, [][]int{{0, 1}}, redlock.ErrLost},
+			{1, [][]int{{0}}, redlock.ErrLost},
+		} {
+			t.Run(fmt.Sprint(mode, "/", test.nodes, test.restarts), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					nodes := redlocktest.Start(t, test.nodes)
+					locker := nodes.Locker(redlock.Config{Mode: mode, MaxWait: time.Minute})
+					lead := func(work workFunc) error { return renewing(8*time.Second, 4*time.Second)(t.Context(), locker, work) }
+
+					wantErr(t, lead(func(ctx context.Context) error {
+						for _, empty := range test.restarts {
+							nodes.Forget(empty...)
+							timing.Sleep(ctx, 10*time.Second)
+						}
+						return nil
+					}), test.want)
+					wantErr(t, lead(func(context.Context) error { return nil }), nil)
+				})
+			})
+		}
+	}
+}
+
+// Closing the Redis client leaves the locker's connections open, and closing the locker closes them.
+func TestCloseTheLockerWithTheClient(t *testing.T) {
+	t.Parallel()
+	server := start(t, testbed.Spec{Nodes: 1}).Nodes()[0]
+	connections := func() int {
+		return strings.Count(ask(t, server, "CLIENT", "LIST", "TYPE", "normal").(string), " db=1 ")
+	}
+
+	client := redis.NewClient(&redis.Options{Addr: server.Origin, DB: 1})
+	locker, err := redlock.NewUniversal(client, redlock.Config{Mode: redlock.Plain, NodeTimeout: usual.NodeTimeout})
+	if err != nil {
+		t.Fatal(err)
+	}
+	forgotten := lock(t, locker.WithExpiry(time.Hour), "forgotten")
+
+	wantErr(t, client.Close(), nil)
+	unlock(t, lock(t, locker, "k"))
+	if connections() == 0 {
+		t.Error("closing the client has closed the locker's connections")
+	}
+
+	wantErr(t, locker.Close(), nil)
+	for began := time.Now(); connections() > 0; time.Sleep(10 * time.Millisecond) {
+		if time.Since(began) > patience {
+			t.Fatal("the locker's connections are still open after Close")
+		}
+	}
+	wantErr(t, forgotten.Unlock(t.Context()), redlock.ErrUnlocked, "locked until its expiry")
+}
 
 // A service that calls Check until it succeeds gets the first restart wait over with before it locks.
 func TestCheckStartsTheFirstWait(t *testing.T) {
@@ -33,7 +301,6 @@ func TestCheckStartsTheFirstWait(t *testing.T) {
 // Like redsync, the guide's configuration rides out a stall of a second, even on the first call.
 func TestStartingConfiguration(t *testing.T) {
 	t.Parallel()
-	wantGuidesCode(t, 0)
 	synctest.Test(t, func(t *testing.T) {
 		cfg := redlock.Config{Mode: redlock.Plain, NodeTimeout: 2 * time.Second, MaxWait: 5 * time.Second}
 		nodes := redlocktest.Start(t, 3)
@@ -121,17 +388,8 @@ func TestQuickRetries(t *testing.T) {
 		delay = 10 * time.Millisecond
 	)
 	retry := func(ctx context.Context, locker *redlock.Locker) (*redlock.Lease, error) {
-		lease, err := locker.WithExpiry(d).TryLock(ctx, key)
-		for try := 1; try < n && err != nil && ctx.Err() == nil; try++ {
-			select {
-			case <-time.After(delay):
-			case <-ctx.Done(): // TryLock reports the error.
-			}
-			lease, err = locker.WithExpiry(d).TryLock(ctx, key)
-		}
-		return lease, err
+		return lockWithRetries(ctx, locker, key, d, n, delay)
 	}
-	wantGuidesCode(t, 1)
 
 	for _, mode := range []redlock.Mode{redlock.Plain, redlock.Fenced} {
 		synctest.Test(t, func(t *testing.T) {
@@ -160,16 +418,6 @@ func TestQuickRetries(t *testing.T) {
 	}
 }
 
-// wantGuidesCode checks that this file contains the guide's Go block with the given index.
-func wantGuidesCode(t *testing.T, index int) {
-	t.Helper()
-	code := blocks(read(t, "../docs/migrating.md"), "go")[index]
-	tested := strings.ReplaceAll(read(t, "migrating_test.go"), "\n\t\t", "\n")
-	if !strings.Contains(tested, code) {
-		t.Errorf("no test contains the guide's code:\n%s", code)
-	}
-}
-
 // The guide's way to fail early waits for a holder, but not for a server.
 func TestFailEarly(t *testing.T) {
 	t.Parallel()
@@ -177,14 +425,10 @@ func TestFailEarly(t *testing.T) {
 	locker := dial(t, nodes.Addrs(), redlock.Config{Mode: redlock.Plain})
 	lock(t, locker.WithExpiry(time.Second), key)
 	obtain := func() error {
-		lease, err := locker.WithExpiry(d).TryLock(ctx, key)
-		if errors.Is(err, redlock.ErrHeld) {
-			lease, err = locker.WithExpiry(d).Lock(ctx, key)
-		}
+		lease, err := lockOrFailEarly(ctx, locker, key, d)
 		_ = lease.Unlock(ctx)
 		return err
 	}
-	wantGuidesCode(t, 2)
 	wantErr(t, obtain(), nil)
 	wantErr(t, nodes.Nodes()[0].Kill(ctx), nil)
 	wantErr(t, obtain(), redlock.ErrNoQuorum)

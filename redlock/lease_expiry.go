@@ -41,6 +41,9 @@ func (l *Locker) WithExpiry(d time.Duration) *Locker {
 // later than before. It then renews the lease, and blocks and fails like [Lease.Extend]. The new expiry
 // applies even if that renewal fails.
 //
+// A lease can be lost between two calls. If you call ExtendFor periodically, run the work under
+// [Lease.Context] instead of checking the lease after each call.
+//
 // ExtendFor changes nothing if ctx is already done, d is below 10ms, or the lease is a read lock.
 func (lease *Lease) ExtendFor(ctx context.Context, d time.Duration) error {
 	if err := checkExpiry(d); err != nil {

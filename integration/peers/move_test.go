@@ -46,7 +46,13 @@ func withBothLocks(ctx context.Context, rs *redsync.Redsync, locker *redlock.Loc
 	}
 	defer mutex.UnlockContext(context.WithoutCancel(ctx))
 
-	return withLock(ctx, locker, key, d, work)
+	return withLock(ctx, locker, key, d, func(ctx context.Context) error {
+		// Waiting for the new lock has used up some of the old one's expiry.
+		if ok, err := mutex.ExtendContext(ctx); !ok {
+			return errors.Join(redsync.ErrExtendFailed, err)
+		}
+		return work(ctx)
+	})
 }
 
 func withLock(ctx context.Context, locker *redlock.Locker, key string, d time.Duration, work func(context.Context) error) error {
@@ -56,7 +62,10 @@ func withLock(ctx context.Context, locker *redlock.Locker, key string, d time.Du
 	}
 	defer lease.Unlock(ctx)
 
-	return work(ctx) // in Fenced mode, you must pass lease.Context(ctx)
+	if lease.Fence() != 0 { // In Fenced mode, an outage can free the key before its expiry.
+		ctx = lease.Context(ctx)
+	}
+	return work(ctx)
 }
 
 // A service under load migrates from redsync by following the manual. No request fails, and no two
@@ -126,6 +135,60 @@ func TestMoveKeepsTheExpiry(t *testing.T) {
 		}
 		tryBothKeys(nil)
 	})
+}
+
+// The rollout's code stops its work before a rival gets the key, even if the holder is cut off for longer than
+// the TTL. In Plain mode, the work can continue until its expiry instead.
+func TestMoveBesideARival(t *testing.T) {
+	for mode, want := range map[redlock.Mode]error{redlock.Plain: nil, redlock.Fenced: redlock.ErrLost} {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := redlocktest.Start(t, 3)
+			cfg := redlock.Config{Mode: mode, MaxWait: time.Minute}
+			locker, rival := nodes.Locker(cfg), nodes.Locker(cfg)
+			rs := redsync.New(goredis.NewPool(nodes.Clients()[0]))
+
+			err := withBothLocks(t.Context(), rs, locker, "old", "new", serviceExpiry, func(ctx context.Context) error {
+				nodes.CutOff(locker)
+				defer nodes.Heal()
+				_ = withLock(t.Context(), rival, "new", serviceExpiry, func(context.Context) error {
+					if ctx.Err() == nil {
+						t.Errorf("%v: the rival got the key while the work was running", mode)
+					}
+					return nil
+				})
+				return context.Cause(ctx)
+			})
+			if !errors.Is(err, want) {
+				t.Errorf("%v: got %v, want %v", mode, err, want)
+			}
+		})
+	}
+}
+
+// However long the wait for the new lock, the work either has the old lock for a whole expiry or does not start.
+func TestMoveAfterAWait(t *testing.T) {
+	const expiry = 8 * time.Second
+	for wait, want := range map[time.Duration]error{expiry / 2: nil, 2 * expiry: redsync.ErrExtendFailed} {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := redlocktest.Start(t, 1)
+			plain := redlock.Config{Mode: redlock.Plain}
+			rs := redsync.New(goredis.NewPool(nodes.Clients()[0]))
+			if _, err := nodes.Locker(plain).WithExpiry(wait).TryLock(t.Context(), "new"); err != nil {
+				t.Fatal(err)
+			}
+
+			err := withBothLocks(t.Context(), rs, nodes.Locker(plain), "old", "new", expiry, func(ctx context.Context) error {
+				time.Sleep(expiry - time.Second)
+				if rs.NewMutex("old").TryLockContext(ctx) == nil {
+					t.Errorf("after a wait of %v, an old client got the key while the work was running", wait)
+				}
+				return nil
+			})
+			if !errors.Is(err, want) {
+				t.Errorf("after a wait of %v: got %v, want %v", wait, err, want)
+			}
+		})
+	}
 }
 
 // The code on the redsync page matches the code that TestMoveFromRedsync runs.

@@ -170,7 +170,7 @@ func (in *Injector) detach(h *hold) {
 		k.exempt = true
 	}
 	if h.overlapped != nil {
-		in.cfg.Count(h.overlapped.name, -1)
+		in.cfg.Count(h.overlapped.name, h.owner, -1)
 	}
 }
 
@@ -184,7 +184,7 @@ func (in *Injector) release(end time.Time, h *hold) {
 	}
 
 	if h.overlapped != nil && end.Before(h.rivalBegun) {
-		in.cfg.Count(h.overlapped.name, -1)
+		in.cfg.Count(h.overlapped.name, h.owner, -1)
 	}
 
 	if h.begun.IsZero() || h.overlapped != nil {
@@ -369,7 +369,7 @@ func (in *Injector) begin(now time.Time, h *hold) {
 				k.overlapped()
 			}
 			in.overlaps++
-			in.cfg.Count(c.key.name, 1)
+			in.cfg.Count(c.key.name, c.owner, 1)
 		}
 	}
 }

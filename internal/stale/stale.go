@@ -33,8 +33,8 @@ type Config struct {
 	// Selects reports whether a key may have stale holders. If it is nil, every key may.
 	Selects func(key string) bool
 	// Count is called with 1 when a rival begins its work beside a stale holder, and with -1 if that holder
-	// turns out to have finished already, or to have only wanted a ticket.
-	Count func(key string, delta int)
+	// turns out to have finished already, or to have only wanted a ticket. owner is the stale holder's ID.
+	Count func(key, owner string, delta int)
 }
 
 // An Injector creates stale holders on one set of nodes. It is safe for concurrent use.

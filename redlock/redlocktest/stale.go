@@ -29,7 +29,7 @@ func (n *Nodes) AllowStaleHolders() {
 	n.allowStale.Do(func() {
 		injector := stale.New(stale.Config{
 			FirstLead: 500 * time.Microsecond,
-			Count:     func(_ string, delta int) { n.staleHolders.Add(int64(delta)) },
+			Count:     func(_, _ string, delta int) { n.staleHolders.Add(int64(delta)) },
 		})
 		for i := range n.nodes {
 			n.intercept(i, injector)

@@ -25,11 +25,15 @@ func (t *Tap) AllowStaleHolders(allow bool) {
 	}))
 }
 
-func (t *Tap) countOverlap(key string, delta int) {
+// holdID identifies one owner's hold of a key.
+type holdID struct{ key, owner string }
+
+func (t *Tap) countOverlap(key, owner string, delta int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.ledger.overlaps += delta
 	t.ledger.selected.add(key).Overlaps += delta
+	t.ledger.overlapped[holdID{key, owner}] = delta > 0
 }
 
 // intercept shows a script to the injector, if there is one. args are the number of keys, the keys, and

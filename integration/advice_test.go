@@ -39,7 +39,7 @@ type adviceRow struct {
 
 func says(all ...advice.Do) []advice.Do { return all }
 
-var adviceRows = slices.Concat(clientAdvice, tlsAdvice, movingAdvice, serverAdvice, replicaAdvice, sentinelAdvice, clusterAdvice)
+var adviceRows = slices.Concat(clientAdvice, tlsAdvice, movingAdvice, serverAdvice, replicaAdvice, sentinelAdvice, clusterAdvice, mixupAdvice)
 
 // Whoever follows doctor's advice while clients are running gets rid of the finding, and harms neither a
 // holder, a ticket or a finished job, nor the data of an application that shares a server.

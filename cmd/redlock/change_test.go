@@ -4,6 +4,9 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node/schema"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // A single-node deployment must not lose its data during a change, and the operator is warned about
@@ -29,6 +32,43 @@ func TestInitWithAnotherMaxTTL(t *testing.T) {
 		w.expect(w.run("init", "--json"), exitFail, advice)
 		w.expect(w.run("nodes"), exitPass, "MaxTTL 10s")
 	}, "--max-ttl", "10s")
+}
+
+// Server d starts from an old dump of node a, which has been replaced since. The commands that are given d's address
+// name the copy, and don't let it take the node's place.
+func TestCommandsOnAClone(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.must("doctor")
+		for _, key := range []string{schema.MetaKey, schema.NodesKey, schema.ServersKey} {
+			value, err := w.nodes[0].Get(key)
+			testutil.Must(w, err)
+			testutil.Must(w, w.nodes[3].Set(key, value))
+		}
+		w.nodes[0].Restart(true)
+		w.run("doctor")
+		time.Sleep(time.Minute)
+
+		const copied = "d:6379 and a:6379 are different servers"
+		w.expect(w.run("doctor", "-a", "d"), exitFail, copied)
+		w.expect(w.run("nodes", "set", "-a", "d", "--deployment", "staging", "--json"), exitFail, `"complete":false,"error":"`+copied)
+		w.expect(w.run("nodes"), exitPass, "3 of 3 nodes grant locks", `deployment ""`)
+	})
+}
+
+// A server has moved to another address. The list keeps both, and doctor has a line for the old one.
+func TestAddressesOfAMovedServer(t *testing.T) {
+	inWorld(t, func(w *world) {
+		if out := w.must("nodes"); strings.Contains(out, "Stored") {
+			w.Errorf("the addresses are repeated in:\n%s", out)
+		}
+
+		w.nodes[0].Name = "x:6379"
+		w.expect(w.run("doctor", "-a", "x,b,c"), exitFail, "restarted")
+		time.Sleep(time.Minute)
+		w.expect(w.run("nodes", "-a", "x,b,c"), exitPass, "Stored addresses: x:6379: a:6379, x:6379 b:6379: b:6379")
+		w.expect(w.run("nodes", "-a", "x,b,c", "--json"), exitPass, `"stored":[{"node":"x:6379","addrs":["a:6379","x:6379"]},`)
+		w.expect(w.run("doctor", "-a", "x,b,c,d"), exitPass, "d:6379 is not a node; it leads to an empty server")
+	})
 }
 
 // doctor identifies each server by its product name.

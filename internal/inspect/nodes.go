@@ -21,11 +21,30 @@ type Listed struct {
 	// NextReplicas is the lower setting that some nodes already use, because of a change that has not
 	// reached the configuration yet. That change is in progress or was interrupted.
 	NextReplicas *int `json:"next_replicas,omitempty"`
+	// Stored has an entry for each of Nodes, unless they store no list.
+	Stored []StoredAddrs `json:"stored,omitempty"`
+}
+
+// StoredAddrs are the addresses that the list of nodes has for one node. Clients may use any of them.
+type StoredAddrs struct {
+	Node  string   `json:"node"` // the node's address in [Status.Nodes]
+	Addrs []string `json:"addrs"`
 }
 
 // Nodes returns the configuration stored on the nodes.
 func (d *Deployment) Nodes(ctx context.Context) Listed {
 	m, all := d.group.Check(ctx)
+	return d.listNodes(ctx, m, all)
+}
+
+// PeekNodes is like [Deployment.Nodes], but does not set up or restore any node; see [members.Group.Peek].
+func (d *Deployment) PeekNodes(ctx context.Context) Listed {
+	m, all := d.group.Peek(ctx)
+	return d.listNodes(ctx, m, all)
+}
+
+func (d *Deployment) listNodes(ctx context.Context, m *members.Members, all []members.Health) Listed {
+	all = d.findSwaps(m, all).nodes
 	l := Listed{
 		Status:     d.probedStatus(ctx, m, all),
 		Number:     m.Number,
@@ -35,6 +54,11 @@ func (d *Deployment) Nodes(ctx context.Context) Listed {
 		Replicas:   m.Settings().Replicas,
 	}
 
+	for _, h := range all {
+		if addrs := storedAddrsOf(h, m, all); len(addrs) > 0 {
+			l.Stored = append(l.Stored, StoredAddrs{h.Addr, addrs})
+		}
+	}
 	if m.Conf != nil && m.Conf.Next != nil {
 		known := make(names)
 		known.record(m)

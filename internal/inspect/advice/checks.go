@@ -22,6 +22,7 @@ var (
 	CheckProtectedMode = check("check the address: a server in protected mode accepts only clients on its own machine until it has a password")
 	CheckConnections   = check("find out which programs keep so many connections open; a locker needs at most five")
 	CheckLog           = check("the server is running but rejects requests; if this persists, check its log")
+	CheckLockError     = check("see the error for each node; if it is unclear, check the logs of that server and of its replicas")
 	CheckDisk          = check("check the server's disk, memory and log")
 )
 

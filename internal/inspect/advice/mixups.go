@@ -1,0 +1,13 @@
+package advice
+
+// This file contains the advice for addresses that lead to the wrong servers. Each piece needs a row in TestAdvice.
+
+var (
+	SeparateCopy = change("if one of them is a former server of this node, shut it down permanently; if it belongs to a clone, such as staging" +
+		thenSee("Make a clone a separate deployment"))
+	KeepOneGroup = change("stop all clients, then restart them with an address that lists only one group or cluster" + see(switchClients))
+	// RelistSwapped takes the vacated address, the nodes without the moved servers, and all nodes. The first change drops
+	// the displaced node and the moved servers' old addresses. The second adds those servers at their new ones.
+	RelistSwapped = change("make sure that an empty server is running at %v; then run redlock nodes set %v, and afterward redlock nodes set %v; " +
+		"in between, leave the removed servers running, with their data" + see(changeNodes))
+)

@@ -1,0 +1,133 @@
+package inspect
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/quorumlock/quorumlock/internal/inspect/advice"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
+)
+
+// This file finds running copies of a node (A3). A server that was started from another's files, or detached from
+// it with REPLICAOF, has the same ID and the same list of addresses. Only run IDs tell the two apart, and nothing
+// shows which is the original.
+
+const copyWhy = "clients may use either server for that node, so two clients can hold the same key"
+
+// twins are two running masters with the same node's ID. If only one address was given, it is the first.
+type twins [2]endpoint
+
+func (t twins) String() string {
+	return fmt.Sprintf("%s and %s are different servers with the same node's data, so one is a copy of the other", t[0].addr, t[1].addr)
+}
+
+// checkCopies reports the copies among the servers that [Deployment.readAddresses] has found.
+func (d *Deployment) checkCopies(ctx context.Context, all []endpoint) (found findings) {
+	for _, t := range d.findCopies(ctx, all) {
+		found.add("copy", Problem, t.String(), copyWhy, advice.SeparateCopy)
+	}
+	return found
+}
+
+// RefuseCopies returns an error if a node has a running copy. A change that is meant for a clone would then reach
+// the original's nodes. It writes nothing.
+func (d *Deployment) RefuseCopies(ctx context.Context) error {
+	if copies := d.findCopies(ctx, d.readAddresses(ctx)); len(copies) > 0 {
+		return fmt.Errorf("%v: %v", copies[0], advice.SeparateCopy)
+	}
+	return nil
+}
+
+// findCopies returns the copies among all. It reads them a second time, because a server that restarts between the
+// reads of two of its addresses also shows two run IDs.
+func (d *Deployment) findCopies(ctx context.Context, all []endpoint) []twins {
+	suspects := copiesAmong(all)
+	if len(suspects) == 0 {
+		return nil
+	}
+
+	answered := slices.DeleteFunc(slices.Clone(all), func(e endpoint) bool { return e.err != nil })
+	return slices.DeleteFunc(copiesAmong(d.readEndpoints(ctx, answered)), func(t twins) bool {
+		return !slices.ContainsFunc(suspects, func(earlier twins) bool { return earlier.runIDs() == t.runIDs() })
+	})
+}
+
+func (t twins) runIDs() [2]string { return [2]string{t[0].info["run_id"], t[1].info["run_id"]} }
+
+// copiesAmong returns the twins that neither a failover nor a replacement explains. The given addresses must come
+// first in all.
+func copiesAmong(all []endpoint) (copies []twins) {
+	var replacements []twins
+	replaced := make(map[string]bool) // by ID
+	for _, t := range twinsAmong(all) {
+		switch {
+		case t[0].isInFailoverWith(t[1]) || t[1].isInFailoverWith(t[0]):
+		case t[0].wasReplacedBy(t[1]) || t[1].wasReplacedBy(t[0]):
+			replacements = append(replacements, t)
+			replaced[t[0].ID] = true
+		default:
+			copies = append(copies, t)
+		}
+	}
+
+	// A replaced server cannot vote, because the other nodes know its successor (R2). But the former servers of most
+	// nodes form a majority that knows of no successors, as does a clone from before the nodes were replaced.
+	if len(replacements) > 0 && 2*len(replaced) > len(replacements[0][0].Conf.Nodes) {
+		copies = append(copies, replacements...)
+	}
+	return copies
+}
+
+// twinsAmong returns all twins. A server with several addresses appears under the first.
+func twinsAmong(all []endpoint) (found []twins) {
+	var masters []endpoint
+	for _, e := range all {
+		isMaster := e.Conf != nil && e.info["role"] == "master" && e.info["run_id"] != ""
+		isAlias := slices.ContainsFunc(masters, func(m endpoint) bool { return m.ID == e.ID && m.info["run_id"] == e.info["run_id"] })
+		if !isMaster || isAlias {
+			continue
+		}
+
+		for _, earlier := range masters {
+			if earlier.ID == e.ID {
+				found = append(found, twins{earlier, e})
+			}
+		}
+		masters = append(masters, e)
+	}
+	return found
+}
+
+// wasReplacedBy reports whether other has taken over from e. That does not hold for a server at a given address,
+// because it would take over in turn.
+func (e endpoint) wasReplacedBy(other endpoint) bool {
+	return e.Generation < other.Generation && !e.isGiven()
+}
+
+// isInFailoverWith reports whether e and other may be the two masters of a failover, of which e cannot vote for
+// lack of replicas (R12). At a given address, such a server may also be a clone's only one, so that takes proof.
+func (e endpoint) isInFailoverWith(other endpoint) bool {
+	if e.onlineReplicas() >= schema.Confirmers(e.Replicas) {
+		return false
+	}
+	return !e.isGiven() || e.wasPromotedFrom(other) || other.wasPromotedFrom(e)
+}
+
+// onlineReplicas counts the replicas that can confirm writes, as lua/server.lua does.
+func (e endpoint) onlineReplicas() (count int) {
+	const maxLag = 2 // in seconds
+	for _, replica := range e.info.Replicas() {
+		if replica["state"] == "online" && replica.Number("lag") <= maxLag {
+			count++
+		}
+	}
+	return count
+}
+
+// wasPromotedFrom reports whether e has been a replica of master. Since Redis 7, a server also inherits a
+// replication ID from an RDB file, but it has then received nothing by replication.
+func (e endpoint) wasPromotedFrom(master endpoint) bool {
+	continues := e.info["master_replid2"] != "" && e.info["master_replid2"] == master.info["master_replid"]
+	return continues && e.info["total_net_repl_input_bytes"] != "0"
+}

@@ -1,0 +1,134 @@
+package inspect
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/quorumlock/quorumlock/internal/inspect/advice"
+	"github.com/quorumlock/quorumlock/internal/members"
+	"github.com/quorumlock/quorumlock/internal/node/connection"
+	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
+)
+
+// This file explains addresses that lead to other servers than the list of nodes says.
+//
+// Clients recognize a server by its ID, so it keeps voting after it has moved to another node's address. But an
+// empty server is recognized only by its address. If that other node has lost its data, it is displaced: clients
+// keep looking for it where the moved server is, and ignore an empty server at the address that was vacated.
+
+var errDisplaced = &nodeerr.Error{Code: nodeerr.WrongServer,
+	Text: "addresses were swapped: the server that was here has moved to another node's address, and that node has no server"}
+
+// swaps describes the nodes whose servers are not at their stored addresses.
+type swaps struct {
+	// nodes is the result of a check, except that each displaced node has a vacated address and errDisplaced.
+	nodes []members.Health
+	moved map[string][]string // the stored addresses of each moved server, by its present address
+}
+
+// findSwaps finds the moved servers and displaced nodes in the result of a check.
+func (d *Deployment) findSwaps(m *members.Members, all []members.Health) swaps {
+	s := swaps{nodes: slices.Clone(all), moved: make(map[string][]string)}
+	var vacated []string
+	for _, h := range all {
+		stored := storedAddrsOf(h, m, all)
+		isListedHere := func(other members.Health) bool { return slices.Contains(storedAddrsOf(other, m, all), h.Addr) }
+		hasMoved := h.Info.ID == m.ID(h.Node.Index) && !isListedHere(h) && slices.ContainsFunc(all, isListedHere)
+		if !hasMoved {
+			continue
+		}
+
+		s.moved[h.Addr] = stored
+		if !slices.ContainsFunc(all, func(other members.Health) bool { return slices.Contains(stored, other.Addr) }) {
+			vacated = append(vacated, d.preferGiven(stored))
+		}
+	}
+
+	for i, h := range all {
+		isMissing := !h.Info.Answered() || h.Node.VotingStatus().IsWrongServer()
+		isTaken := slices.ContainsFunc(storedAddrsOf(h, m, all), func(addr string) bool { return s.moved[addr] != nil })
+		if isMissing && isTaken && len(vacated) > 0 {
+			s.nodes[i].Addr = vacated[0]
+			s.nodes[i].Err = errDisplaced
+			vacated = vacated[1:]
+		}
+	}
+	return s
+}
+
+// preferGiven returns the address among addrs that the operator has given, or else the first.
+func (d *Deployment) preferGiven(addrs []string) string {
+	for _, o := range d.options {
+		if addr := connection.Addr(o); slices.Contains(addrs, addr) {
+			return addr
+		}
+	}
+	return addrs[0]
+}
+
+func isDisplaced(h members.Health) bool { return errors.Is(h.Err, errDisplaced) }
+
+// check returns the findings for the moved servers and the displaced nodes. endpoints is the result of
+// [Deployment.readAddresses].
+func (s swaps) check(endpoints []endpoint) (found findings) {
+	var all, unmoved []string
+	for _, h := range s.nodes {
+		all = append(all, h.Addr)
+		if s.moved[h.Addr] == nil {
+			unmoved = append(unmoved, h.Addr)
+		}
+	}
+	slices.Sort(all)
+	slices.Sort(unmoved)
+
+	for _, h := range s.nodes {
+		var own findings
+		switch {
+		case isDisplaced(h):
+			own.add("addresses", Problem, errDisplaced.Text+"; this address now "+describeAddress(h.Addr, endpoints),
+				"clients look for the missing node only at its stored addresses, so it does not rejoin by itself",
+				advice.RelistSwapped.With(h.Addr, strings.Join(unmoved, ","), strings.Join(all, ",")))
+		case s.moved[h.Addr] != nil:
+			own.add("addresses", Note, "this server has the data of the node that is listed at "+strings.Join(s.moved[h.Addr], ", "),
+				"it votes as that node, but if it loses its data, it may not rejoin by itself", advice.Nothing)
+		}
+
+		for _, f := range own {
+			f.Node = h.Addr
+			found = append(found, f)
+		}
+	}
+	return found
+}
+
+// UnusedAddr is a given address that is not the address of any node.
+type UnusedAddr struct {
+	Addr  string `json:"addr"`
+	State string `json:"state"` // human-readable
+}
+
+// unusedAddrs returns the given addresses that are not among those of nodes.
+func unusedAddrs(nodes []Node, endpoints []endpoint) (unused []UnusedAddr) {
+	for _, e := range endpoints {
+		if e.isGiven() && !slices.ContainsFunc(nodes, func(n Node) bool { return n.Addr == e.addr }) {
+			unused = append(unused, UnusedAddr{e.addr, describeAddress(e.addr, endpoints)})
+		}
+	}
+	return unused
+}
+
+// describeAddress says what an address leads to. The result follows the address in a sentence.
+func describeAddress(addr string, endpoints []endpoint) string {
+	at := slices.IndexFunc(endpoints, func(e endpoint) bool { return e.addr == addr })
+	switch {
+	case at < 0:
+		return "has not been checked"
+	case endpoints[at].err != nil:
+		return "is unavailable: " + endpoints[at].err.Error()
+	case endpoints[at].Conf == nil:
+		return "leads to an empty server"
+	}
+	return fmt.Sprintf("leads to a server whose list of nodes is %v", endpoints[at].Conf)
+}

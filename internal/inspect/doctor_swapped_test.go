@@ -1,0 +1,138 @@
+package inspect
+
+import (
+	"errors"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node/schema"
+	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// rearrange makes the hosts lead to the corresponding servers in order, and breaks all connections.
+func (n *network) rearrange(hosts, order string) {
+	for i := range hosts {
+		n.point(hosts[i], n.servers[order[i]])
+	}
+	for _, server := range n.servers {
+		server.Reset()
+	}
+}
+
+// linesOf returns the addresses for which doctor prints a line, sorted.
+func linesOf(d Diagnosis) (lines []string) {
+	for _, n := range d.Nodes {
+		lines = append(lines, n.Addr)
+	}
+	for _, a := range d.Unused {
+		lines = append(lines, a.Addr)
+	}
+	slices.Sort(lines)
+	return lines
+}
+
+// Servers come back at each other's addresses, and some are empty. Doctor shows every address, and its advice
+// restores all nodes while a lease and a ticket stay valid.
+func TestAdviceForSwappedAddresses(t *testing.T) {
+	lists := regexp.MustCompile(`nodes set (\S+), and afterward redlock nodes set (\S+);`)
+	for name, c := range map[string]struct {
+		hosts, order, lost, vacated string
+		losesLeases                 bool // the fault itself does, so the holder starts afterward
+	}{
+		"two swap":       {"abc", "bac", "a", "b", false},
+		"three rotate":   {"abc", "bca", "a", "c", true},
+		"two pairs swap": {"abcde", "badce", "ac", "bd", false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onNetwork(t, c.hosts, "", func(n *network) {
+				holder := n.client(c.hosts)
+				held := testutil.Lock(n.T, holder, "held")
+				ticket, err := testutil.Lock(n.T, holder, "ticket").DetachFor(n.Context(), time.Hour)
+				testutil.Must(n, err)
+				time.Sleep(time.Second)
+				for _, name := range []byte(c.lost) {
+					n.servers[name].Restart(true)
+				}
+				n.rearrange(c.hosts, c.order)
+				time.Sleep(2 * redlock.DefaultMaxTTL)
+				if c.losesLeases {
+					held = testutil.Lock(n.T, n.client(c.hosts), "held")
+				}
+
+				found := n.open(c.hosts).Diagnose(n.Context())
+				if got := linesOf(found); !slices.Equal(got, addrs(c.hosts)) {
+					n.Errorf("got lines for %v", got)
+				}
+				var empty, advice []string
+				for _, f := range found.Findings {
+					if f.Level == Problem && strings.Contains(f.Text, "empty server") {
+						empty = append(empty, f.Node)
+						advice = lists.FindStringSubmatch(f.Do)
+					}
+				}
+				if slices.Sort(empty); !slices.Equal(empty, addrs(c.vacated)) || found.Count(Problem) != len(empty) || advice == nil {
+					n.Fatalf("got %+v, want a problem with advice for each of %q", found.Findings, c.vacated)
+				}
+
+				wantHeld := func() {
+					for _, key := range []string{"held", "ticket"} {
+						if _, err := n.client(c.hosts).TryLock(n.Context(), key); !errors.Is(err, redlock.ErrHeld) {
+							n.Errorf("a rival got %v for %q", err, key)
+						}
+					}
+					testutil.Must(n, held.Err())
+				}
+				wantHeld()
+				for _, list := range advice[1:] {
+					d := n.open(c.hosts)
+					testutil.Must(n, d.Change(n.Context(), strings.Split(list, ","), schema.Settings{}, func(s Step) { n.Log(s.Text) }))
+					d.Close()
+					wantHeld()
+				}
+
+				found = n.open(c.hosts).Diagnose(n.Context())
+				isLeft := func(f Finding) bool { return f.Level == Problem || f.Check == "addresses" }
+				if found.Granting != len(c.hosts) || slices.ContainsFunc(found.Findings, isLeft) {
+					n.Errorf("got %+v after following the advice", found.Findings)
+				}
+				_, err = n.client(c.hosts).Resume(n.Context(), ticket)
+				testutil.Must(n, err)
+			})
+		})
+	}
+}
+
+// Servers that have kept their data vote at any address, so doctor only mentions the swap.
+func TestSwapWithoutDataLoss(t *testing.T) {
+	onNetwork(t, "abc", "", func(n *network) {
+		n.rearrange("abc", "bac")
+
+		found := n.open("abc").Diagnose(n.Context())
+		var noted []string
+		for _, f := range found.Findings {
+			if f.Check == "addresses" {
+				noted = append(noted, f.Node)
+			}
+		}
+		if !slices.Equal(noted, addrs("ab")) || found.Count(Problem) > 0 {
+			n.Errorf("got %+v, want notes for a and b", found.Findings)
+		}
+	})
+}
+
+// A given address that is no node's has a line too.
+func TestDoctorShowsUnusedAddresses(t *testing.T) {
+	onNetwork(t, "abc", "x", func(n *network) {
+		found := n.open("abcxy").Diagnose(n.Context())
+		if got := linesOf(found); !slices.Equal(got, addrs("abcxy")) {
+			n.Fatalf("got lines for %v", got)
+		}
+		if !strings.Contains(found.Unused[0].State, "empty") || !strings.Contains(found.Unused[1].State, "refused") {
+			n.Errorf("got %+v, want an empty server and a refusal", found.Unused)
+		}
+	})
+}

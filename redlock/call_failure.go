@@ -249,8 +249,10 @@ func (l *Locker) errorOf(op, key string, f *failure) error {
 
 // isAhead reports whether a node's vote is missing because its clock is later than the others'.
 func isAhead(n *node.Node, r protocol.Reply) bool {
-	hasJumped := n.VotingStatus().ClockStepError() != nil
-	return r.FarAhead || (nodeerr.CodeOf(r.Err) == nodeerr.WrongClock && !hasJumped)
+	if nodeerr.CodeOf(r.Err) == nodeerr.WrongClock {
+		return n.VotingStatus().ClockStepError() == nil // A jump has its own explanation.
+	}
+	return r.FarAhead
 }
 
 // explainAhead returns the error for such a node. Its own reply cannot tell which of the clocks is wrong.

@@ -25,50 +25,102 @@ func (n network) RoundTrip(r *http.Request) (*http.Response, error) {
 	return w.Result(), nil
 }
 
+// deployment runs replicas of the service on in-memory nodes. It must be created in a synctest bubble.
+type deployment struct {
+	t        *testing.T
+	nodes    *redlocktest.Nodes
+	replicas network
+	db       database
+}
+
+func newDeployment(t *testing.T) *deployment {
+	db := database{list: filepath.Join(t.TempDir(), "tenants"), dir: t.TempDir()}
+	return &deployment{t: t, nodes: redlocktest.Start(t, 3), replicas: network{}, db: db}
+}
+
+// instance is one running replica.
+type instance struct {
+	*service
+	locker *redlock.Locker
+	leave  func()
+}
+
+func (d *deployment) start(name string) instance {
+	locker := d.nodes.Locker(redlock.Config{Name: name})
+	s, err := newService(locker, d.db, 0)
+	must(d.t, err)
+	s.client.Transport = d.replicas
+	d.replicas[name] = s.routes()
+
+	ctx, cancel := context.WithCancel(d.t.Context())
+	var running sync.WaitGroup
+	running.Go(func() { _ = s.spreader.Run(ctx) })
+	d.t.Cleanup(running.Wait)
+	time.Sleep(3 * time.Second)
+
+	leave := func() {
+		cancel()
+		running.Wait()
+	}
+	return instance{service: s, locker: locker, leave: leave}
+}
+
+func (i instance) serves(tenant string) bool {
+	_, isOpen := i.journals.Load(tenant)
+	return isOpen
+}
+
+func (d *deployment) expect(method, url string, status int, body string) {
+	d.t.Helper()
+	w := httptest.NewRecorder()
+	r := httptest.NewRequest(method, url, nil)
+	d.replicas[r.URL.Host].ServeHTTP(w, r)
+	if w.Code != status || !strings.Contains(w.Body.String(), body) {
+		d.t.Errorf("%s: got %d %q, want %d %q", url, w.Code, w.Body, status, body)
+	}
+}
+
 // Either replica accepts a tenant's orders, and numbering continues after the owner leaves. The test
 // uses in-memory nodes and a fake clock, so it runs in milliseconds.
 func TestOrdersFollowTheOwner(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		nodes := redlocktest.Start(t, 3)
-		replicas := network{}
-		db := database{list: filepath.Join(t.TempDir(), "tenants"), dir: t.TempDir()}
+		d := newDeployment(t)
+		a := d.start("a")
+		d.expect("GET", "http://a/ready", 503, "no key list yet")
+		must(t, os.WriteFile(d.db.list, []byte("ada\n"), 0o600))
+		d.expect("POST", "http://a/tenants/ada/orders", 200, "1")
+		d.start("b")
+		d.expect("GET", "http://b/ready", 200, "")
+		d.expect("POST", "http://b/tenants/ada/orders", 200, "2")
+		a.leave()
+		d.expect("POST", "http://a/tenants/ada/orders", 200, "3")
+		d.expect("POST", "http://b/tenants/nobody/orders", 503, "")
+	})
+}
 
-		start := func(name string) (leave func()) {
-			s, err := newService(nodes.Locker(redlock.Config{Name: name}), db, 0)
-			must(t, err)
-			s.client.Transport = replicas
-			replicas[name] = s.routes()
-
-			ctx, cancel := context.WithCancel(t.Context())
-			var running sync.WaitGroup
-			running.Go(func() { _ = s.spreader.Run(ctx) })
-			t.Cleanup(running.Wait)
-			time.Sleep(3 * time.Second)
-			return func() {
-				cancel()
-				running.Wait()
-			}
-		}
-		expect := func(method, url string, status int, body string) {
-			t.Helper()
-			w := httptest.NewRecorder()
-			r := httptest.NewRequest(method, url, nil)
-			replicas[r.URL.Host].ServeHTTP(w, r)
-			if w.Code != status || !strings.Contains(w.Body.String(), body) {
-				t.Errorf("%s: got %d %q, want %d %q", url, w.Code, w.Body, status, body)
-			}
+// An owner that is cut off from the nodes stops serving its tenant before another replica starts. It refuses
+// orders until it has reconnected, and numbering continues.
+func TestOwnerIsCutOff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDeployment(t)
+		must(t, os.WriteFile(d.db.list, []byte("ada\n"), 0o600))
+		owner, rival := d.start("a"), d.start("b")
+		d.expect("POST", "http://b/tenants/ada/orders", 200, "1")
+		if !owner.serves("ada") {
+			t.Fatal("the first replica does not own the tenant")
 		}
 
-		leaveA := start("a")
-		expect("GET", "http://a/ready", 503, "no key list yet")
-		must(t, os.WriteFile(db.list, []byte("ada\n"), 0o600))
-		expect("POST", "http://a/tenants/ada/orders", 200, "1")
-		start("b")
-		expect("GET", "http://b/ready", 200, "")
-		expect("POST", "http://b/tenants/ada/orders", 200, "2")
-		leaveA()
-		expect("POST", "http://a/tenants/ada/orders", 200, "3")
-		expect("POST", "http://b/tenants/nobody/orders", 503, "")
+		d.nodes.CutOff(owner.locker)
+		for began := time.Now(); time.Since(began) < 2*redlock.DefaultTTL; time.Sleep(10 * time.Millisecond) {
+			if owner.serves("ada") && rival.serves("ada") {
+				t.Fatalf("both replicas serve the tenant after %v", time.Since(began))
+			}
+		}
+		d.expect("POST", "http://a/tenants/ada/orders", 503, "")
+		d.expect("POST", "http://b/tenants/ada/orders", 200, "2")
+
+		d.nodes.Heal()
+		d.expect("POST", "http://a/tenants/ada/orders", 200, "3")
 	})
 }
 

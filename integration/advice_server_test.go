@@ -187,7 +187,7 @@ var serverAdvice = []adviceRow{
 		},
 	},
 	{
-		name: "a server of another deployment", reports: "run DEL", slow: true, emptiesNode: true,
+		name: "a server of another deployment", says: says(advice.RestoreAddress), slow: true, emptiesNode: true,
 		provoke: func(s *site) {
 			stranger := s.machines[3]
 			startEmpty(stranger)

@@ -77,7 +77,7 @@ var (
 	Restart       = change("restart only one node at a time, and only when doctor reports no problem" + see(restartNode))
 	RestartPlain  = change("restart only one node at a time, and keep it stopped for 1.2 times the longest TTL or expiry" + see(restartNode))
 	Upgrade       = change("upgrade Redis on one server at a time" + see(restartNode))
-	CorrectClock  = change("have a time service slew the clock, and never step it, because a step makes held keys expire" + see("Correct a clock"))
+	CorrectClock  = change("have a time service slew the wrong clock, and never step it, because a step makes held keys expire" + see("Correct a clock"))
 )
 
 // Advice about a server's settings and users.

@@ -45,7 +45,7 @@ func (i Info) plainWarnings() (all []*nodeerr.Error) {
 	}
 	if i.Evicts != "" {
 		all = append(all, &nodeerr.Error{Code: nodeerr.Evicts, Text: fmt.Sprintf(
-			"may evict locks when its memory is full (%.20s), which Plain mode cannot detect", i.Evicts)})
+			"may evict locks when its memory is full (%.20s), which Plain mode cannot detect: only maxmemory-policy noeviction is safe", i.Evicts)})
 	}
 	if i.Replicas > 0 {
 		all = append(all, &nodeerr.Error{Code: nodeerr.HasReplicas, Text: "has replicas, and in Plain mode a failover can lose a lock that is still held"})

@@ -17,6 +17,8 @@
  * no other time. A vote comes with the node's present record, as in guard.lua.
  *
  * With LOSSES, B loses its data, and a client restores it from replies of A and C that it gets afterward.
+ * With FAILOVERS, a replica replaces a server of A, and begins a restart wait. No takeover waits for replicas, so
+ * it may have the first server's data, or the second server's name without its generation.
  * With RENEWS, a holder renews its lease, and puts its key back on the servers of A. As votes.pml shows, its
  * key then expires elsewhere only after the votes from before the takeover have become too old to count.
  *
@@ -29,6 +31,9 @@
 #endif
 #ifndef LOSSES
 #define LOSSES 0
+#endif
+#ifndef FAILOVERS
+#define FAILOVERS 0
 #endif
 #ifndef RENEWS
 #define RENEWS 0
@@ -62,7 +67,7 @@
 byte record[4];   /* 0 on a server that is empty */
 byte owner[4];    /* 0, or the client plus one */
 byte waits[4];    /* the clients, as bits, whose windows the restart wait has to outlast */
-byte losses;
+byte losses, failovers;
 
 bit  at[2];       /* the server of A that the client reaches */
 byte known[2];    /* the newest generation that it has seen */
@@ -168,12 +173,16 @@ inline vote(c, s) {
               fi; \
               owner[s] = 0 }
 
+#define FAILS_OVER(s, generation) \
+  :: d_step { failovers < FAILOVERS -> failovers++; record[s] = generation; owner[s] = 0; waits[s] = WAIT }
+
 active proctype world() {
   d_step { record[0] = FIRST; record[B] = FIRST; record[C] = FIRST }
 end:
   do
   CLIENT(0) CLIENT(1)
   EXPIRES(0) EXPIRES(1) EXPIRES(B) EXPIRES(C)
+  FAILS_OVER(0, FIRST) FAILS_OVER(1, 0)
   /* A reply from before the loss does not count as a witness, because it is stale or superseded. */
   :: d_step { losses < LOSSES -> losses++; record[B] = 0; owner[B] = 0; stored[0] = stored[0] & 2; stored[1] = stored[1] & 2 }
   od

@@ -35,6 +35,22 @@ func withSpareServer(t *testing.T, test func(*testing.T, *addressBook)) {
 	})
 }
 
+// withTwoAddresses is like withSpareServer, but the list also stores an IP address for each node.
+func withTwoAddresses(t *testing.T, test func(*testing.T, *addressBook)) {
+	defer testutil.ClearPools()
+	synctest.Test(t, func(t *testing.T) {
+		book := newAddressBook(t, "abcx")
+		for i, ip := range ipsOfABC {
+			book.point(ip, abc[i][0])
+		}
+		book.initialize(ipsOfABC...)
+		testutil.Must(t, book.service("adds the names", abc...).Close())
+		test(t, book)
+	})
+}
+
+var ipsOfABC = []string{"10.0.0.1", "10.0.0.2", "10.0.0.3"}
+
 // addressBook maps host names and IP addresses to servers. As with DNS, changing an entry does not affect open
 // connections.
 type addressBook struct {

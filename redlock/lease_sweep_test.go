@@ -150,3 +150,27 @@ func TestUnwatchedLeasesWaitForANodeThatRefusesThem(t *testing.T) {
 		s.wantWithinBudget()
 	})
 }
+
+// A sweep sends a slow node no more than it can answer, or other leases' renewals would queue up behind the sweep's.
+func TestSweepYieldsToABacklog(t *testing.T) {
+	withLongExpiryOn(t, 1, func(s longScene) {
+		leases := s.lockAll("k", 1000)
+		time.Sleep(5 * time.Second)
+
+		const trip = 300 * time.Millisecond
+		s.paths[0].Slow(trip/2, 0)
+		s.nodes[0].SetFault(memory.Cut)
+		time.Sleep(2 * time.Second)
+		s.nodes[0].SetFault(memory.Healthy) // Its recovery begins a sweep.
+
+		total, most := 0, 0
+		for range 30 {
+			sent := s.paths[0].commandsDuring(func() { time.Sleep(trip) })
+			total += sent
+			most = max(most, sent)
+		}
+		if total < len(leases)*9/10 || most > len(leases)/2 {
+			s.Errorf("got %d commands, and %d in one round trip", total, most)
+		}
+	})
+}

@@ -66,8 +66,9 @@ type simulation struct {
 	replicas int                     // replicas per node, and the Replicas setting
 	groups   map[*memory.Node]*group // by node; empty without replicas
 
-	hostNames map[*memory.Node]*hostName     // by node; empty unless addresses lead to other servers
-	exchanged atomic.Pointer[[]*memory.Node] // two nodes whose addresses lead to each other's servers, or nil
+	hostNames map[*memory.Node]*hostName              // by node; empty unless addresses lead to other servers
+	redirects sync.Map                                // by address, the *memory.Node that it leads to for now
+	exchanged atomic.Pointer[map[string]*memory.Node] // by address, the other node to whose server it leads; may be nil
 
 	writes      writes
 	early       earlyWrites
@@ -236,7 +237,7 @@ func (p *process) options() (to []*redis.Options) {
 				if link == p.wrong.Load() && addr == p.nameOf(n) {
 					n = other
 				}
-				n = p.resolve(n)
+				n = p.resolve(n, addr)
 				if late := p.late.Load(); late != nil {
 					return late.dial(ctx, n, link)
 				}
@@ -246,9 +247,8 @@ func (p *process) options() (to []*redis.Options) {
 	return to
 }
 
-// nameOf returns the address that the process uses for a node. Some processes use an alias that omits
-// the first digit.
-func (p *process) nameOf(n *memory.Node) string { return n.Name[p.id%2:] }
+// nameOf returns the address that the process uses for a node. Odd-numbered processes use the second one.
+func (p *process) nameOf(n *memory.Node) string { return addrsOf(n)[p.id%2] }
 
 func (p *process) dial() *redlock.Locker {
 	var clients []*redis.Client

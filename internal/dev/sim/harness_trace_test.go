@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -72,9 +73,13 @@ type writes struct {
 func (w *simulation) newNode(i int) *memory.Node {
 	n := memory.New(fmt.Sprintf("10.0.0.%d:6379", i+1))
 	w.t.Cleanup(n.Close)
+	var last atomic.Pointer[identity]
 	n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
 		w.traceCommand(i, cmd, args)
 		w.checkExpiryCommand(n, cmd, args)
+		if strings.HasPrefix(cmd, "EVAL") && w.hostNames != nil {
+			w.checkIdentity(n, &last)
+		}
 		return n.Answer(c, cmd, args...)
 	})
 	return n

@@ -5,6 +5,7 @@ import "slices"
 // alsoFoundBy lists, for each kind of simulation, the mutants that it must find as well as the test that was
 // written for them.
 var alsoFoundBy = map[string][]string{
+	"TestSim": {"a superseded server loses its generation"},
 	"TestHolders": {
 		"holders: a limit of batches holds holders back",
 		"holders: the last round asks no node again",

@@ -4,8 +4,11 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"math/rand/v2"
+	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -19,6 +22,9 @@ import (
 
 // This file makes the nodes' addresses lead to other servers during a storm (R2). As with DNS, such a change
 // affects only new connections. The rest of the simulator identifies a node by its first server.
+//
+// Each node has two addresses, like a host name and an IP address; see [process.nameOf]. They can lead to different
+// servers, so processes may disagree on which node a server stands for.
 
 // hostName is the address of a node that has a spare server.
 type hostName struct {
@@ -26,9 +32,10 @@ type hostName struct {
 	cache   *memory.Node   // another application's server, which cannot be a node; may be nil
 
 	target atomic.Pointer[memory.Node]
-	// cached, if not nil, is the server that the name leads to for odd-numbered processes.
-	cached atomic.Pointer[memory.Node]
 }
+
+// addrsOf returns a node's two addresses. The second omits the first digit.
+func addrsOf(n *memory.Node) [2]string { return [2]string{n.Name, n.Name[1:]} }
 
 // other returns the server that the name does not lead to.
 func (h *hostName) other() *memory.Node {
@@ -76,36 +83,60 @@ func (w *simulation) disturbName(ctx context.Context, r *rand.Rand, h *hostName)
 		w.excused() // A server that a process has left keeps its keys.
 		lasts := upTo(r, 4*w.maxTTL)
 
-		switch r.IntN(6) {
-		case 0:
+		switch kind := r.IntN(8); {
+		case kind == 0:
 			w.note("the address of %s moves to an empty server", node)
 			next.Restart(true)
 			h.target.Store(next)
-		case 1:
+		case kind == 1:
 			w.note("the address of %s moves to its other server, which keeps its data", node)
 			h.target.Store(next)
-		case 2:
+		case kind == 2:
 			w.note("the address of %s leads to a stranger for %v", node, lasts)
 			next.Restart(true)
 			h.target.Store(pick(r, next, cmp.Or(h.cache, next)))
 			old.Reset()
 			timing.Sleep(ctx, lasts)
 			h.target.Store(old)
-		case 3:
+		case kind == 3:
 			w.note("the server of %s is partitioned and replaced, and returns after %v", node, lasts)
 			old.SetFault(memory.Hung)
 			next.Restart(true)
 			h.target.Store(next)
 			timing.Sleep(ctx, lasts)
 			old.SetFault(memory.Healthy)
+		case kind >= 5 && !w.moves:
+			w.reuseAddress(ctx, r, h, lasts)
 		default:
-			w.note("the address of %s leads to its other server for some processes, for %v", node, lasts)
-			h.cached.Store(next)
+			addr := addrsOf(h.servers[0])[r.IntN(2)]
+			w.note("%s leads to the other server of %s for %v", addr, node, lasts)
+			w.redirects.Store(addr, next)
 			old.Reset()
 			timing.Sleep(ctx, lasts)
-			h.cached.Store(nil)
+			w.redirects.Delete(addr)
 		}
 	}
+}
+
+// reuseAddress lets a node's other server answer for a while at one of that node's addresses, and at one address of
+// another node, as if it had got that node's IP address. The server may become the other node, so it ends up empty.
+func (w *simulation) reuseAddress(ctx context.Context, r *rand.Rand, h *hostName, lasts time.Duration) {
+	server, kind := h.other(), r.IntN(2)
+	neighbor := pick(r, w.list()[len(w.hostNames):]...)
+	own, reused := addrsOf(h.servers[0])[kind], addrsOf(neighbor)[1-kind]
+	if _, isTaken := w.redirects.LoadOrStore(reused, server); isTaken {
+		return
+	}
+
+	w.note("%s and %s lead to the other server of %s for %v", own, reused, names(h.servers[:1]), lasts)
+	w.redirects.Store(own, server)
+	neighbor.Reset()
+	h.target.Load().Reset()
+	timing.Sleep(ctx, lasts)
+
+	w.redirects.Delete(own)
+	w.redirects.Delete(reused)
+	server.Restart(true)
 }
 
 // exchangeAddresses lets pairs of addresses lead to each other's servers for a while, until ctx is canceled.
@@ -118,8 +149,14 @@ func (w *simulation) exchangeAddresses(ctx context.Context, r *rand.Rand) {
 		w.count(&w.tally.faults)
 		w.excused()
 
-		for _, exchanged := range []*[]*memory.Node{&pair, nil} {
-			w.note("the addresses of %s exchange their servers", names(pair))
+		swaps := make(map[string]*memory.Node)
+		for _, kind := range pick(r, []int{0}, []int{1}, []int{0, 1}) {
+			swaps[addrsOf(pair[0])[kind]] = pair[1]
+			swaps[addrsOf(pair[1])[kind]] = pair[0]
+		}
+
+		for _, exchanged := range []*map[string]*memory.Node{&swaps, nil} {
+			w.note("%v exchange their servers", slices.Sorted(maps.Keys(swaps)))
 			w.exchanged.Store(exchanged)
 			for _, n := range pair {
 				w.master(n).Reset()
@@ -136,17 +173,62 @@ func (w *simulation) hasBothNames(n *memory.Node) bool {
 	return strings.Contains(list, `"`+n.Name) && strings.Contains(list, `"`+n.Name[1:])
 }
 
-// resolve returns the server that a node's address leads to for this process.
-func (p *process) resolve(n *memory.Node) *memory.Node {
-	if pair := p.exchanged.Load(); pair != nil && slices.Contains(*pair, n) {
-		n = except(*pair, []*memory.Node{n})[0]
+// resolve returns the server that addr, one of a node's addresses, leads to for this process.
+func (p *process) resolve(n *memory.Node, addr string) *memory.Node {
+	if server, ok := p.redirects.Load(addr); ok {
+		return server.(*memory.Node)
 	}
-	if h := p.hostNames[n]; h != nil && p.id%2 == 1 {
-		if cached := h.cached.Load(); cached != nil {
-			return cached
-		}
+	if swaps := p.exchanged.Load(); swaps != nil {
+		n = cmp.Or((*swaps)[addr], n)
 	}
 	return p.reached(n)
+}
+
+// identity is what a server stores about the node that it stands for.
+type identity struct {
+	id, generation string
+	meta           string
+	revision       int // of quorumlock:servers
+}
+
+// checkIdentity checks that a server has begun a restart wait if its generation has changed since last (R2). A storm
+// rarely turns a violation into two holders, because that also takes a lease on a bare majority and a partition.
+// It must not be called while a script is running.
+func (w *simulation) checkIdentity(n *memory.Node, last *atomic.Pointer[identity]) {
+	now := identityOf(n)
+	if meta, _ := n.Get(schema.MetaKey); meta != now.meta { // A script has run between the reads.
+		return
+	}
+
+	before := last.Swap(&now)
+	if before == nil || before.generation == "" || now.revision <= before.revision {
+		return
+	}
+	if now.meta == before.meta && now.generation != before.generation {
+		w.broken("a server changes its generation only with a restart wait: %s had %q, and has %q", n.Name, before.generation, now.generation)
+	}
+}
+
+var serversVersion = regexp.MustCompile(`^(\d+)(/\S+) `)
+
+func identityOf(n *memory.Node) (i identity) {
+	i.meta, _ = n.Get(schema.MetaKey)
+	list, _ := n.Get(schema.NodesKey)
+	i.id, _, _ = strings.Cut(list, " ")
+
+	record, _ := n.Get(schema.ServersKey)
+	version := serversVersion.FindStringSubmatch(record)
+	if version == nil {
+		return i
+	}
+	i.revision, _ = strconv.Atoi(version[1])
+
+	newest, _, _ := strings.Cut(record, `"contested"`)
+	_, entry, _ := strings.Cut(newest, `"`+i.id+`":"`)
+	if entry, _, _ = strings.Cut(entry, `"`); strings.HasSuffix(entry, version[2]) {
+		i.generation = entry
+	}
+	return i
 }
 
 // awaitSettledAddresses checks that, after a storm, every process comes to use the servers that the addresses

@@ -87,7 +87,7 @@ func (s swaps) check(endpoints []endpoint) (found findings) {
 		var own findings
 		switch {
 		case isDisplaced(h):
-			own.add("addresses", Problem, errDisplaced.Text+"; this address now "+describeAddress(h.Addr, endpoints),
+			own.add("addresses", Problem, errDisplaced.Text+". This address "+describeAddress(h.Addr, endpoints),
 				"clients look for the missing node only at its stored addresses, so it does not rejoin by itself",
 				advice.RelistSwapped.With(h.Addr, strings.Join(unmoved, ","), strings.Join(all, ",")))
 		case s.moved[h.Addr] != nil:

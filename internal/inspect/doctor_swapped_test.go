@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
@@ -38,7 +39,7 @@ func linesOf(d Diagnosis) (lines []string) {
 // Servers come back at each other's addresses, and some are empty. Doctor shows every address, and its advice
 // restores all nodes while a lease and a ticket stay valid.
 func TestAdviceForSwappedAddresses(t *testing.T) {
-	lists := regexp.MustCompile(`nodes set (\S+), and afterward redlock nodes set (\S+);`)
+	lists := regexp.MustCompile(`nodes set (\S+) and then redlock nodes set (\S+) `)
 	for name, c := range map[string]struct {
 		hosts, order, lost, vacated string
 		losesLeases                 bool // the fault itself does, so the holder starts afterward
@@ -122,6 +123,37 @@ func TestSwapWithoutDataLoss(t *testing.T) {
 			n.Errorf("got %+v, want notes for a and b", found.Findings)
 		}
 	})
+}
+
+// Stopping a server is refused if the node that it serves, whichever that is, is needed for a majority.
+func TestCanStopAfterASwap(t *testing.T) {
+	for name, c := range map[string]struct {
+		order, down string
+		want        []bool // for a, b and c
+	}{
+		"a swapped server is down":     {"acb", "b", []bool{false, false, true}},
+		"two addresses share a server": {"abb", "", []bool{false, false, false}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onNetwork(t, "abc", "", func(n *network) {
+				n.rearrange("abc", c.order)
+				for _, server := range []byte(c.down) {
+					n.servers[server].SetFault(memory.Cut)
+				}
+
+				d := n.open("abc")
+				s := d.Status(n.Context())
+				for i, addr := range addrs("abc") {
+					at := slices.IndexFunc(s.Nodes, func(n Node) bool { return n.Addr == addr })
+					if at < 0 {
+						n.Errorf("no node is at %s", addr)
+					} else if got := d.CheckStopOfNode(s, s.Nodes[at]); got.Ready != c.want[i] {
+						n.Errorf("got %+v, want Ready to be %v", got, c.want[i])
+					}
+				}
+			})
+		})
+	}
 }
 
 // A given address that is no node's has a line too.

@@ -55,10 +55,11 @@ type Node struct {
 	hasRestarted bool
 	// unconfirmed reports that the server may be a replaced master, whose writes could be lost.
 	unconfirmed bool
-	isNew       bool // it responded, but stores no settings
-	isSilent    bool // it is down, hung or still loading
-	isMissing   bool // it has not responded, not even to say that it is loading
-	syncing     int  // the number of replicas in a full sync
+	isNew       bool   // it responded, but stores no settings
+	isSilent    bool   // it is down, hung or still loading
+	isMissing   bool   // it has not responded, not even to say that it is loading
+	syncing     int    // the number of replicas in a full sync
+	run         string // the run ID of the server at Addr, if known
 	settings    schema.Settings
 	routing     routing // set only by [Deployment.probedStatus]
 	// refusal, if not empty, is the reason why the node's keys are neither read nor changed: the node
@@ -85,7 +86,7 @@ func (d *Deployment) Peek(ctx context.Context) Status { return d.status(d.group.
 func (d *Deployment) status(m *members.Members, all []members.Health) Status {
 	s := Status{members: m, clocks: m.ClocksOf(all)}
 	var granting quorum.Set
-	for _, h := range all {
+	for _, h := range d.findSwaps(m, all).nodes {
 		s.Nodes = append(s.Nodes, d.describeNode(h))
 		if h.Err == nil {
 			granting = granting.With(h.Node.Index)
@@ -126,6 +127,9 @@ func (d *Deployment) describeNode(h members.Health) Node {
 
 	if h.Err != nil {
 		n.Error = h.Err.Error()
+	}
+	if h.Info.Answered() && h.Info.HasRunID() && !isDisplaced(h) {
+		n.run = h.Info.Run
 	}
 	if access.Indirect(h.Addr) && h.Info.Answered() {
 		n.Master = h.Node.Server()

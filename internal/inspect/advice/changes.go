@@ -75,7 +75,7 @@ var (
 	StartOthers   = change("start the other nodes and make sure that they accept writes, even if some have to start empty" + see("When no majority of the nodes is left"))
 	StopOldServer = change("stop the old server, and make the node's address lead to the new one for all clients" + see("Replace a machine"))
 	Restart       = change("restart only one node at a time, and only when doctor reports no problem" + see(restartNode))
-	RestartPlain  = change("restart only one node at a time, and keep it stopped for 1.2 times the longest TTL or expiry" + see(restartNode))
+	RestartPlain  = change("restart only one node at a time, and keep it stopped for 1.2 times the longest TTL, expiry, Once duration or --at-least" + see(restartNode))
 	Upgrade       = change("upgrade Redis on one server at a time" + see(restartNode))
 	CorrectClock  = change("have a time service slew the wrong clock, and never step it, because a step makes held keys expire" + see("Correct a clock"))
 )
@@ -134,5 +134,6 @@ var (
 // Advice about tickets and finished jobs.
 var (
 	RepairAsAdmin = change("whenever a node loses its data, run redlock nodes set with the current nodes, as a Redis user that can read all keys")
-	FreeTicket    = change("once no work is running under that ticket, free the key with redlock unlock TICKET or redlock unlock --force KEY")
+	FreeTicket    = change("repair any failed node first, which may settle this; otherwise, once no work is running under that ticket, " +
+		"free the key with redlock unlock TICKET or redlock unlock --force KEY")
 )

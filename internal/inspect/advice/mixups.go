@@ -10,6 +10,7 @@ var (
 	KeepOneGroup = change("stop all clients, then restart them with an address that lists only one group or cluster" + see(switchClients))
 	// RelistSwapped takes the vacated address, the nodes without the moved servers, and all nodes. The first change drops
 	// the displaced node and the moved servers' old addresses. The second adds those servers at their new ones.
-	RelistSwapped = change("make sure that an empty server is running at %v; then run redlock nodes set %v, and afterward redlock nodes set %v; " +
+	RelistSwapped = change("if the server at %v is down, start it, with its data if it has any; if this finding remains, " +
+		"run redlock nodes set %v and then redlock nodes set %v to relist the servers; " +
 		"in between, leave the removed servers running, with their data" + see(changeNodes))
 )

@@ -61,7 +61,7 @@ local function grant(first, last, owner, ttl, proposal_text, proposal, options)
   for n = first, last do
     local holder = owners[KEYS[4 + n]] or found[4 + n]
     -- A caller that holds the lease takes precedence over processes waiting for the key.
-    local overrides = options.held and holder and string.sub(holder, 1, #reservation_prefix) == reservation_prefix
+    local overrides = options.held and holder and string.find(holder, any_reservation)
     local free = not holder or holder == own_reservation or overrides
     if not free and holder ~= owner then
       -- may_replace is searched as a string. Owners are at least 36 characters long, so a shorter
@@ -125,7 +125,7 @@ local function grant_reader(n, _, owner, ttl, _, proposal, options)
   local key, field, q = KEYS[4 + n], fields[n], queue()
   local holder = owners[key] or found[4 + n]
   local joins = holder and holder ~= owner and q.is_reader(holder)
-  local is_reserved = holder and string.sub(holder, 1, #reservation_prefix) == reservation_prefix
+  local is_reserved = holder and string.find(holder, any_reservation)
   -- A reservation for the readers of any process admits all readers.
   local takes_reservation = is_reserved and (options.held or is_readers_id(holder))
   if holder and holder ~= owner and not joins and not takes_reservation then

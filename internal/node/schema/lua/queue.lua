@@ -19,6 +19,8 @@
 local KEYS, ARGV, redis, math, tonumber = KEYS, ARGV, redis, math, tonumber -- locals are faster
 local process, reservation_prefix = ARGV[1], 'reserved for '
 local own_reservation = reservation_prefix .. process
+-- This pattern requires the ID of a process or a repair, because an application's data may begin with the same words.
+local any_reservation = '^reserved for [%a ]-%x%x%x%x%x%x%x%x'
 
 -- node_clock returns this node's time in µs. It reads the clock only once per invocation.
 local cached_clock

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -14,6 +15,7 @@ import (
 	"github.com/alicebob/miniredis/v2/server"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
@@ -135,7 +137,8 @@ func TestReadyRepairsADurableNode(t *testing.T) {
 	}
 }
 
-// A node is not ready while it is missing a ticket, unless a script could wait forever.
+// If a ticket cannot be copied because another node is down, --ready says so, and --can-stop refuses. --ready
+// passes, because a script may start that other node only afterward.
 func TestReadyWhenRepairFails(t *testing.T) {
 	const missing = "tickets and finished jobs may still be missing"
 	for _, isLarge := range []bool{false, true} {
@@ -146,16 +149,17 @@ func TestReadyWhenRepairFails(t *testing.T) {
 			w.wipe(a)
 
 			c.SetFault(memory.Cut) // One copy does not prove that the ticket is unused.
-			w.expect(w.run("status", "--ready", "a"), exitFail, missing, "c:6379")
-			w.expect(w.run("status", "--ready", "a", "--json"), exitFail, missing, `"ready":false`)
+			w.expect(w.run("status", "--ready", "a"), exitPass, missing, "c:6379")
+			w.expect(w.run("status", "--ready", "a", "--json"), exitPass, missing, `"warning":`)
 			w.expect(w.run("status", "--ready", "b"), exitPass)
+			w.expect(w.run("status", "--can-stop", "b"), exitFail, "c:6379")
 
 			b.SetFault(memory.Cut)
 			w.expect(w.run("status", "--ready", "a"), exitPass, missing)
 
 			b.SetFault(memory.BlackHole)
 			c.SetFault(memory.BlackHole)
-			w.expect(w.run("status", "--ready", "a"), exitFail, missing)
+			w.expect(w.run("status", "--ready", "a"), exitPass, missing)
 
 			b.SetFault(memory.Healthy)
 			c.SetFault(memory.Healthy)
@@ -163,6 +167,101 @@ func TestReadyWhenRepairFails(t *testing.T) {
 
 			c.SetFault(memory.Cut)
 			w.expect(w.run("status", "--ready", "a"), exitPass)
+		})
+	}
+}
+
+// After an outage, a script starts the nodes one at a time, and waits for each. The second must become ready
+// although it has missed a ticket, because the third is started only afterward.
+func TestReadyWhileNodesStartInTurn(t *testing.T) {
+	inWorld(t, func(w *world) {
+		a, b, c := w.nodes[0], w.nodes[1], w.nodes[2]
+		b.SetFault(memory.Cut)
+		w.must("lock", "--for", "24h", "deploy")
+		a.SetFault(memory.Cut)
+		c.SetFault(memory.Cut)
+		time.Sleep(time.Minute)
+
+		for _, n := range []*memory.Node{a, b, c} {
+			n.Restart(false)
+			n.SetFault(memory.Healthy)
+			w.run("status", "--ready", n.Name)
+			time.Sleep(time.Hour)
+			w.expect(w.run("status", "--ready", n.Name), exitPass)
+		}
+	}, "--durable")
+}
+
+// Machines that are switched off don't refuse connections. The first node to start must still become ready.
+func TestReadyWhileOtherMachinesAreOff(t *testing.T) {
+	inWorld(t, func(w *world) {
+		time.Sleep(time.Minute)
+		w.nodes[1].SetFault(memory.BlackHole)
+		w.nodes[2].SetFault(memory.BlackHole)
+		w.nodes[0].Restart(false)
+		w.run("status", "--ready", "a")
+		time.Sleep(time.Hour)
+		w.expect(w.run("status", "--ready", "a"), exitPass)
+	}, "--durable")
+}
+
+// A node that has never restarted stays ready when another goes down, even if that leaves a used ticket in doubt.
+func TestReadyNodeStaysReadyWithoutAnother(t *testing.T) {
+	inWorld(t, func(w *world) {
+		b, c := w.nodes[1], w.nodes[2]
+		ticket := w.must("lock", "--for", "24h", "deploy")
+		value, _ := b.Get("deploy")
+		w.must("unlock", ticket)
+		testutil.Must(w, b.Set("deploy", value)) // b has missed the release.
+		b.SetTTL("deploy", 24*time.Hour)
+		c.SetFault(memory.Cut)
+
+		w.must("lock", "--wait", "5s", "other")
+		w.expect(w.run("status", "--ready", "a"), exitPass)
+	})
+}
+
+// Staging starts from production's dumps, and its servers are down in turn, so the checks use production's nodes
+// instead. They must not delete production's tickets, even if they cannot tell that staging is a copy.
+func TestGatesOnAClone(t *testing.T) {
+	for _, c := range []struct {
+		flag     string
+		isHidden bool // the originals of the servers that are up cannot be reached
+	}{{"--ready", false}, {"--ready", true}, {"--can-stop", false}} {
+		inWorld(t, func(w *world) {
+			w.must("doctor")
+			w.nodes = append(w.nodes, testutil.Server(w.T, "f:6379"))
+			originals, clones := w.nodes[:3], w.nodes[3:]
+			for i, original := range originals {
+				for _, key := range []string{schema.MetaKey, schema.NodesKey, schema.ServersKey} {
+					value, err := original.Get(key)
+					testutil.Must(w, err)
+					testutil.Must(w, clones[i].Set(key, value))
+				}
+			}
+			w.must("lock", "--for", "24h", "deploy")
+
+			for i := 1; i < len(clones); i++ {
+				down := []*memory.Node{clones[i]}
+				if c.isHidden {
+					down = append(down, originals[0], originals[3-i])
+				}
+				for _, n := range down {
+					n.SetFault(memory.Cut)
+				}
+				w.run("status", "-a", "d,e,f") // starts the restart waits
+				time.Sleep(time.Minute)
+				w.run("status", "-a", "d,e,f", c.flag, "d")
+				for _, n := range down {
+					n.SetFault(memory.Healthy)
+				}
+			}
+
+			for _, n := range originals {
+				if _, err := n.Get("deploy"); err != nil {
+					w.Errorf("%+v: %s has lost the ticket", c, n.Name)
+				}
+			}
 		})
 	}
 }
@@ -213,6 +312,10 @@ func TestReadyIsCheapBesideOtherKeys(t *testing.T) {
 			if count := pages.Load(); count != 0 {
 				w.Errorf("scanned %d pages after the repair", count)
 			}
+		}
+
+		if files, _ := filepath.Glob(filepath.Join(os.TempDir(), "redlock-ready-*")); len(files) != 1 {
+			w.Errorf("the checks have left %q", files)
 		}
 
 		w.Setenv("TMPDIR", filepath.Join(w.TempDir(), "missing"))

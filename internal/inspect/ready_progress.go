@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 )
 
 // scanProgress records how far the scan for a repair has come, in a file in the temporary directory. The file
 // only saves work: without it, the scan starts over. The zero value is never saved.
 type scanProgress struct {
+	Lives      []string          // of the nodes to repair; the progress is void once one has changed
 	Cursors    map[string]string // by [Node.life], because a cursor is valid for only one process
 	Done       bool
 	Unreadable bool // the scan has met keys that the Redis user may not read
@@ -24,14 +26,17 @@ func loadProgress(nodes []Node) *scanProgress {
 	// The name depends on the nodes' random IDs, so a user without access to Redis cannot plant the file.
 	name := sha256.New()
 	fmt.Fprintln(name, os.Getuid())
+	var lives []string
 	for _, n := range nodes {
-		fmt.Fprintln(name, n.life, n.at.Client().Options().Username) // Another user may be able to read more keys.
+		fmt.Fprintln(name, n.id, n.at.Client().Options().Username) // Another user may be able to read more keys.
+		lives = append(lives, n.life)
 	}
 	path := filepath.Join(os.TempDir(), fmt.Sprintf("redlock-ready-%x", name.Sum(nil)[:16]))
 
 	p := &scanProgress{path: path}
-	if text, err := os.ReadFile(path); err != nil || json.Unmarshal(text, p) != nil {
-		return &scanProgress{path: path}
+	text, err := os.ReadFile(path)
+	if err != nil || json.Unmarshal(text, p) != nil || !slices.Equal(p.Lives, lives) {
+		return &scanProgress{Lives: lives, path: path}
 	}
 	return p
 }

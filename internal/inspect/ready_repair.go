@@ -67,15 +67,16 @@ func (d *Deployment) Recover(ctx context.Context, s Status, nodes []Node) Recove
 
 	// A valid ticket is on a majority of the nodes, so the scan cannot overlook it if it omits only a minority.
 	isInconclusive := unscanned.failed&targets != 0 || s.members.Rule.Won(unscanned.failed)
+	// A script may start a node that is down only after this one is ready, as after a power failure.
+	isAnyDown := slices.ContainsFunc(s.Nodes, func(n Node) bool { return n.isSilent })
+
 	recovery := Recovery{Lines: repaired.Lines()}
 	switch {
 	case err != nil:
-		recovery.addObstacle(err, !isPermanent(err))
+		recovery.addObstacle(err, ctx.Err() != nil || !(isAnyDown || isPermanent(err)))
 	case !hasRestarted: // Nothing suggests that the nodes are missing a key that the scan has overlooked.
 	case isInconclusive:
-		// Nodes that are not running may be started only after this one is ready, as after a power failure.
-		code := nodeerr.CodeOf(unscanned.err)
-		recovery.addObstacle(unscanned.err, code == nodeerr.NoAnswer || code == nodeerr.Loading)
+		recovery.addObstacle(unscanned.err, !isAnyDown && nodeerr.CodeOf(unscanned.err) == nodeerr.NoAnswer)
 	default:
 		progress.Done = true
 		progress.save()
@@ -153,7 +154,8 @@ func (s Status) repairInSteps(ctx context.Context, targets quorum.Set, progress 
 
 	for {
 		last = takeInventory(m, func(n *node.Node) scanResult { return scans[n].step(ctx, n, m.RestartWait()) })
-		step := repair.Keys(ctx, m, last.disputed(m), repair.Options{})
+		// If the targets are a clone's, another node may be the original deployment's, where their votes mean nothing.
+		step := repair.Keys(ctx, m, last.disputed(m), repair.Options{ReadOnly: ^targets})
 		total.Copied += step.Copied
 		total.Doubt = slices.Compact(slices.Sorted(slices.Values(append(total.Doubt, step.Doubt...))))
 		if ctx.Err() != nil || step.Missing&targets != 0 {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -345,14 +346,14 @@ func clusterWithReplicas(count int) func(*site) {
 // masterOf returns the master that serves a slot.
 func (s *site) masterOf(slot int) *machine {
 	s.t.Helper()
-	client := s.masters()[0].client()
-	defer client.Close()
-	ranges, err := client.ClusterSlots(s.t.Context()).Result()
-	testutil.Must(s.t, err)
-
-	for _, r := range ranges {
-		if r.Start <= slot && slot <= r.End {
-			return s.groupedWhere(func(m *machine) bool { return m.addr() == r.Nodes[0].Addr })[0]
+	for _, m := range s.masters() {
+		own := s.quote(m.must("CLUSTER", "NODES"), `myself,master.*`)
+		for _, span := range regexp.MustCompile(` (\d+)(?:-(\d+))?`).FindAllStringSubmatch(s.quote(own, ` connected.*`), -1) {
+			first, _ := strconv.Atoi(span[1])
+			last, _ := strconv.Atoi(cmp.Or(span[2], span[1]))
+			if first <= slot && slot <= last {
+				return m
+			}
 		}
 	}
 	s.t.Fatalf("no master serves slot %d", slot)

@@ -10,6 +10,7 @@ import (
 	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -29,23 +30,31 @@ var goRedisPeeks = slices.Contains([]string{"linux", "android", "darwin", "ios",
 // errClosedWhileIdle means that a round trip failed before any of it was sent.
 var errClosedWhileIdle = fmt.Errorf("the idle connection was closed: %w", io.EOF)
 
-// watchedConn is a connection that always has a read in progress, and so learns when it is closed. That read
-// returns the start of the next reply. Interrupting it instead would close some tunnels, and a PING
-// would cost a round trip.
+// watchedConn is a connection that has a read in progress while it is idle, and so learns when it is closed.
+// That read usually returns the start of the next reply. Interrupting it every time would close some tunnels,
+// and a PING would cost a round trip.
 //
-// Calls to Read and beginRoundTrip must not overlap.
+// A blocked read resumes at the back of the run queue, whereas a new one returns at once if the reply has
+// arrived. In a process that is short of CPU, that wait alone can exceed the timeout. Read therefore takes over
+// from a background read that has not begun, and interrupts one that began in a busy process.
+//
+// Calls to Read and isUnusable must not overlap.
 type watchedConn struct {
 	net.Conn
-	ahead  *readAhead // nil before the first read, and after one has failed
-	buffer [4 << 10]byte
+	busyDelay time.Duration // the wait in the run queue from which the process counts as busy
+	ahead     *readAhead    // nil before the first read, and after one has failed
+	buffer    [4 << 10]byte
 
 	mu       sync.Mutex // guards the fields below, and orders changes to Conn's read deadline
 	deadline time.Time  // the caller's read deadline
-	isLifted bool       // Conn has no read deadline, because nobody is waiting for ahead
+	isLifted bool       // that deadline does not apply to Conn, because ahead is not reading for the caller
 }
 
 // readAhead is a read in the background. Its result is valid once done is closed.
 type readAhead struct {
+	isClaimed atomic.Bool // set by its goroutine or by Read; the first of them reads
+	wasBusy   atomic.Bool // its goroutine has waited for busyDelay in the run queue
+
 	done chan struct{}
 	data []byte // what Read has not returned yet
 	err  error
@@ -65,14 +74,18 @@ func (c *watchedConn) read(p []byte) (int, error) {
 		return c.Conn.Read(p)
 	}
 
-	// Not every connection applies a deadline to a read that is already in progress.
-	var isIgnored <-chan time.Time
-	if deadline := c.restoreDeadline(); !deadline.IsZero() {
-		isIgnored = time.After(max(time.Until(deadline), 0) + LateRead)
+	hasBegun := ahead.isClaimed.Swap(true)
+	if !hasBegun {
+		return c.takeOver(p)
 	}
-	select {
-	case <-ahead.done:
-	case <-isIgnored:
+
+	var deadline time.Time
+	if ahead.wasBusy.Load() {
+		deadline = c.interrupt()
+	} else {
+		deadline = c.restoreDeadline()
+	}
+	if !ahead.await(deadline) {
 		return 0, os.ErrDeadlineExceeded
 	}
 
@@ -83,10 +96,20 @@ func (c *watchedConn) read(p []byte) (int, error) {
 	}
 
 	c.ahead = nil
-	if n == 0 && nodeerr.IsTimeout(ahead.err) { // That may have been the deadline of an earlier call.
-		return c.Conn.Read(p)
+	if !nodeerr.IsTimeout(ahead.err) {
+		return n, ahead.err
 	}
-	return n, ahead.err
+	if n > 0 {
+		return n, nil
+	}
+	return c.takeOver(p) // That may have been an interruption, or the deadline of an earlier call.
+}
+
+// takeOver reads on the caller's goroutine, in place of a background read that is not in progress.
+func (c *watchedConn) takeOver(p []byte) (int, error) {
+	c.ahead = nil
+	c.restoreDeadline()
+	return c.Conn.Read(p)
 }
 
 func (c *watchedConn) startReadAhead() {
@@ -95,10 +118,66 @@ func (c *watchedConn) startReadAhead() {
 	ahead := &readAhead{done: make(chan struct{})}
 	c.ahead = ahead
 	go func() { // Closing the connection ends the read.
+		ahead.wasBusy.Store(yield() >= c.busyDelay)
+		if ahead.isClaimed.Swap(true) {
+			return
+		}
+
 		defer close(ahead.done)
 		n, err := c.Conn.Read(c.buffer[:])
 		ahead.data, ahead.err = c.buffer[:n], err
 	}()
+}
+
+// await reports whether the read finishes by the deadline, which may be zero. It needs a timer of its own,
+// because not every connection applies a deadline to a read that is already in progress.
+func (r *readAhead) await(deadline time.Time) bool {
+	if deadline.IsZero() {
+		<-r.done
+		return true
+	}
+	if r.isDoneWithin(max(time.Until(deadline), 0) + LateRead) {
+		return true
+	}
+
+	// A timer skips the run queue, where the read may be waiting with a timely reply. Let it run, and allow
+	// as long again in case it is in another processor's queue.
+	return r.isDoneWithin(yield())
+}
+
+func (r *readAhead) isDoneWithin(d time.Duration) bool {
+	select {
+	case <-r.done:
+		return true
+	case <-time.After(d):
+		return r.isDone()
+	}
+}
+
+func (r *readAhead) isDone() bool {
+	select {
+	case <-r.done:
+		return true
+	default:
+		return false
+	}
+}
+
+// yield passes through the run queue, and returns how long that took.
+func yield() time.Duration {
+	began := time.Now()
+	runtime.Gosched()
+	return time.Since(began)
+}
+
+// interrupt makes the background read time out, which wakes it ahead of the run queue. It returns the caller's
+// deadline.
+func (c *watchedConn) interrupt() time.Time {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	_ = c.Conn.SetReadDeadline(time.Now())
+	return c.deadline
 }
 
 func (c *watchedConn) liftDeadline() {
@@ -133,48 +212,11 @@ func (c *watchedConn) SetDeadline(t time.Time) error {
 	return errors.Join(c.SetReadDeadline(t), c.SetWriteDeadline(t))
 }
 
-// beginRoundTrip calls write to send the start of a round trip, while no replies are outstanding. It returns
-// errClosedWhileIdle if the server cannot have received any of it.
-func (c *watchedConn) beginRoundTrip(write func() (int, error)) (int, error) {
-	if c.isUnusable() {
-		return 0, errClosedWhileIdle
-	}
-
-	// The connection may have been closed too recently for the read to notice. A failed write alone proves
-	// nothing, because a tunnel may report no progress although it has passed the data on.
-	n, err := write()
-	if n == 0 && nodeerr.IsHangUp(err) && c.awaitHangUp() {
-		return 0, errClosedWhileIdle
-	}
-	return n, err
-}
-
-// isUnusable reports whether an idle connection has failed, or has received data that nobody asked for.
+// isUnusable reports whether an idle connection has failed, or has received data that nobody asked for. It must
+// be called before the write, because a tunnel may report a failed write although it has passed the data on.
 func (c *watchedConn) isUnusable() bool {
-	if c.ahead == nil {
-		return false
-	}
-
-	select {
-	case <-c.ahead.done:
-		return len(c.ahead.data) > 0 || c.ahead.err != nil
-	default:
-		return false
-	}
-}
-
-// awaitHangUp reports whether the read in progress finds the connection closed, without any reply.
-func (c *watchedConn) awaitHangUp() bool {
-	if c.ahead == nil {
-		return false
-	}
-
-	select {
-	case <-c.ahead.done:
-		return len(c.ahead.data) == 0 && nodeerr.IsHangUp(c.ahead.err)
-	case <-time.After(LateRead):
-		return false
-	}
+	ahead := c.ahead
+	return ahead != nil && ahead.isDone() && (len(ahead.data) > 0 || ahead.err != nil)
 }
 
 // idleRetrier is a go-redis hook that gives a command a new connection if the idle one was closed, as

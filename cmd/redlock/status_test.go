@@ -4,16 +4,19 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"net"
 	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/alicebob/miniredis/v2/server"
 
+	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil"
@@ -371,4 +374,107 @@ func (w *world) pretendOtherKeys(isLarge bool) *atomic.Int64 {
 		})
 	}
 	return pages
+}
+
+// A stopped node need not refuse connections: a container's name disappears with it, and a machine on the same
+// network has no route. The node that starts before it must still become ready.
+func TestReadyWhileAnotherNodeIsUnreachable(t *testing.T) {
+	for name, why := range map[string]error{
+		"refused":      syscall.ECONNREFUSED,
+		"no route":     syscall.EHOSTUNREACH,
+		"unknown host": &net.DNSError{Err: "no such host", Name: "c", IsNotFound: true},
+		"hang-up":      io.EOF, // as from a proxy whose server is down
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(w *world) {
+				b := w.nodes[1]
+				b.SetFault(memory.Cut)
+				w.must("lock", "--for", "24h", "deploy")
+				b.SetFault(memory.Healthy)
+
+				w.ctx = context.WithValue(w.ctx, dialerKey{}, inspect.Dialer(func(ctx context.Context, network, addr string) (net.Conn, error) {
+					if addr == "c:6379" {
+						return nil, &net.OpError{Op: "dial", Net: network, Err: why}
+					}
+					return w.dial(ctx, network, addr)
+				}))
+				w.run("status", "--ready", "b")
+				time.Sleep(time.Hour)
+				w.expect(w.run("status", "--ready", "b"), exitPass)
+			})
+		})
+	}
+}
+
+// A clone's masters have replicas, and one master is down. Checking a replica must not delete the original's tickets.
+func TestReadyOfAClonesReplica(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.must("doctor")
+		w.nodes = append(w.nodes, testutil.Server(w.T, "f:6379"))
+		originals, clones := w.nodes[:3], w.nodes[3:]
+		for i, original := range originals {
+			for _, key := range []string{schema.MetaKey, schema.NodesKey, schema.ServersKey} {
+				value, err := original.Get(key)
+				testutil.Must(w, err)
+				testutil.Must(w, clones[i].Set(key, value))
+			}
+			testutil.Replicate(w, clones[i], 1)
+		}
+		w.must("lock", "--for", "24h", "deploy")
+
+		for _, down := range clones[1:] {
+			down.SetFault(memory.Cut)
+			w.run("status", "-a", "d,e,f") // starts the restart waits
+			time.Sleep(time.Minute)
+			w.run("status", "-a", "d,e,f", "--ready", "replica")
+			down.SetFault(memory.Healthy)
+		}
+		for _, n := range originals {
+			if _, err := n.Get("deploy"); err != nil {
+				w.Errorf("%s has lost the ticket", n.Name)
+			}
+		}
+	})
+}
+
+// Keys that only an unlisted node is missing, and that the check therefore cannot copy, do not slow it down.
+func TestReadyDoesNotWaitForAnotherNodesKeys(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.must("lock", "--for", "24h", "deploy")
+		ticket, _ := w.nodes[0].Get("deploy")
+		for i := range 1000 {
+			for _, n := range w.nodes[:2] {
+				key := fmt.Sprint("key", i)
+				testutil.Must(w, n.Set(key, ticket))
+				n.SetTTL(key, 24*time.Hour)
+			}
+		}
+
+		began := time.Now()
+		w.must("status", "-a", "a,b", "--ready", "a")
+		if took := time.Since(began); took > time.Second { // a probe's timeout, in fake time
+			w.Errorf("the check took %v", took)
+		}
+	})
+}
+
+// The nodes start in turn, and b has missed a ticket. It can be copied once c is up, so the last check does that.
+func TestLastReadyCompletesTheRepair(t *testing.T) {
+	inWorld(t, func(w *world) {
+		b, c := w.nodes[1], w.nodes[2]
+		b.SetFault(memory.Cut)
+		w.must("lock", "--for", "24h", "deploy")
+		c.SetFault(memory.Cut)
+		time.Sleep(time.Minute)
+
+		b.Restart(false)
+		b.SetFault(memory.Healthy)
+		w.run("status", "--ready", "b")
+		c.Restart(false)
+		c.SetFault(memory.Healthy)
+		last := w.run("status", "--ready", "c")
+		if _, err := b.Get("deploy"); err != nil {
+			w.Errorf("b is missing the ticket, and the last check returned %+v", last)
+		}
+	}, "--durable")
 }

@@ -63,12 +63,20 @@ func (d *Deployment) Recover(ctx context.Context, s Status, nodes []Node) Recove
 	for _, n := range nodes {
 		targets = targets.With(n.at.Index)
 	}
-	repaired, unscanned, err := s.repairInSteps(ctx, targets, progress)
+
+	// If the given addresses are a clone's, a stored one leads to the original deployment, whose tickets the clone's
+	// servers would outvote. So a node at such an address is changed only if the operator has asked about it alone.
+	readOnly := d.group.ReachedIndirectly()
+	if len(nodes) == 1 {
+		readOnly = readOnly.Without(targets)
+	}
+	targets = targets.Without(readOnly)
+	repaired, unscanned, err := s.repairInSteps(ctx, targets, readOnly, progress)
 
 	// A valid ticket is on a majority of the nodes, so the scan cannot overlook it if it omits only a minority.
 	isInconclusive := unscanned.failed&targets != 0 || s.members.Rule.Won(unscanned.failed)
 	// A script may start a node that is down only after this one is ready, as after a power failure.
-	isAnyDown := slices.ContainsFunc(s.Nodes, func(n Node) bool { return n.isSilent })
+	isAnyDown := slices.ContainsFunc(s.Nodes, func(n Node) bool { return n.isSilent || n.isMissing })
 
 	recovery := Recovery{Lines: repaired.Lines()}
 	switch {
@@ -142,7 +150,7 @@ func (s Status) hasLargeNode(ctx context.Context) bool {
 // repairInSteps scans the nodes from where progress has left off, and repairs the keys that each step finds.
 // It stops with an error if one of the targets is then still missing a key. last is the inventory of the last
 // step, and lists all nodes that could not be scanned.
-func (s Status) repairInSteps(ctx context.Context, targets quorum.Set, progress *scanProgress) (total Repaired, last inventory, _ error) {
+func (s Status) repairInSteps(ctx context.Context, targets, readOnly quorum.Set, progress *scanProgress) (total Repaired, last inventory, _ error) {
 	m := s.members
 	scans := make(map[*node.Node]*steppedScan)
 	for _, n := range s.Nodes {
@@ -154,8 +162,7 @@ func (s Status) repairInSteps(ctx context.Context, targets quorum.Set, progress 
 
 	for {
 		last = takeInventory(m, func(n *node.Node) scanResult { return scans[n].step(ctx, n, m.RestartWait()) })
-		// If the targets are a clone's, another node may be the original deployment's, where their votes mean nothing.
-		step := repair.Keys(ctx, m, last.disputed(m), repair.Options{ReadOnly: ^targets})
+		step := repair.Keys(ctx, m, last.disputed(m), repair.Options{ReadOnly: readOnly})
 		total.Copied += step.Copied
 		total.Doubt = slices.Compact(slices.Sorted(slices.Values(append(total.Doubt, step.Doubt...))))
 		if ctx.Err() != nil || step.Missing&targets != 0 {

@@ -478,3 +478,55 @@ func TestLastReadyCompletesTheRepair(t *testing.T) {
 		}
 	}, "--durable")
 }
+
+// Staging is a clone that has learned its own addresses, and uses the same key as production. One of its servers is
+// down when --ready checks another, so the repair is the first to fall back to production's node. It must
+// not write there.
+func TestReadyFallsBackDuringTheRepair(t *testing.T) {
+	const production, staging = "a,b,c,d,e", "f,g,h,i,j"
+	inWorld(t, func(w *world) {
+		w.must("doctor", "-a", production)
+		for _, name := range "fghij" {
+			w.nodes = append(w.nodes, testutil.Server(w.T, string(name)+":6379"))
+		}
+		originals, clones := w.nodes[:5], w.nodes[5:]
+		for i, original := range originals {
+			for _, key := range []string{schema.MetaKey, schema.NodesKey, schema.ServersKey} {
+				value, err := original.Get(key)
+				testutil.Must(w, err)
+				testutil.Must(w, clones[i].Set(key, value))
+			}
+		}
+		w.must("lock", "-a", production, "--for", "24h", "deploy")
+		want, _ := originals[0].Get("deploy")
+		w.run("status", "-a", staging) // starts the restart waits, and stores the addresses
+		time.Sleep(time.Minute)
+		w.must("lock", "-a", staging, "--for", "24h", "deploy")
+
+		for _, down := range clones[1:4] {
+			clones[0].Execute([]string{"DEL", "deploy"}) // The node in question has missed staging's ticket.
+			down.SetFault(memory.Cut)
+			w.run("status", "-a", staging, "--ready", "f")
+			down.SetFault(memory.Healthy)
+		}
+		for _, n := range originals {
+			if got, _ := n.Get("deploy"); got != want {
+				w.Errorf("%s has %q instead of production's ticket %q", n.Name, got, want)
+			}
+		}
+	}, "-a", production)
+}
+
+// The check of a replica does not change a master that --addr omits, but says if that master lacks a ticket.
+func TestReadyWarnsOfAnUnlistedMaster(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.must("lock", "--for", "24h", "deploy")
+		testutil.Replicate(w, w.nodes[0], 1)
+		w.nodes[2].Execute([]string{"DEL", "deploy"})
+
+		got := w.run("status", "-a", "a,b", "--ready", "replica", "--json")
+		if !strings.Contains(got.stdout, "a node that lacks one is not at any address in --addr") {
+			w.Errorf("got %+v, want a warning", got)
+		}
+	})
+}

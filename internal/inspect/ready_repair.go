@@ -66,11 +66,12 @@ func (d *Deployment) Recover(ctx context.Context, s Status, nodes []Node) Recove
 
 	// If the given addresses are a clone's, a stored one leads to the original deployment, whose tickets the clone's
 	// servers would outvote. So a node at such an address is changed only if the operator has asked about it alone.
-	readOnly := d.group.ReachedIndirectly()
-	if len(nodes) == 1 {
-		readOnly = readOnly.Without(targets)
+	readOnly := func() quorum.Set {
+		if len(nodes) == 1 {
+			return d.group.ReachedIndirectly().Without(targets)
+		}
+		return d.group.ReachedIndirectly()
 	}
-	targets = targets.Without(readOnly)
 	repaired, unscanned, err := s.repairInSteps(ctx, targets, readOnly, progress)
 
 	// A valid ticket is on a majority of the nodes, so the scan cannot overlook it if it omits only a minority.
@@ -82,6 +83,8 @@ func (d *Deployment) Recover(ctx context.Context, s Status, nodes []Node) Recove
 	switch {
 	case err != nil:
 		recovery.addObstacle(err, ctx.Err() != nil || !(isAnyDown || isPermanent(err)))
+	case repaired.Missing != 0:
+		recovery.addObstacle(errNotGiven, false)
 	case !hasRestarted: // Nothing suggests that the nodes are missing a key that the scan has overlooked.
 	case isInconclusive:
 		recovery.addObstacle(unscanned.err, !isAnyDown && nodeerr.CodeOf(unscanned.err) == nodeerr.NoAnswer)
@@ -148,9 +151,9 @@ func (s Status) hasLargeNode(ctx context.Context) bool {
 }
 
 // repairInSteps scans the nodes from where progress has left off, and repairs the keys that each step finds.
-// It stops with an error if one of the targets is then still missing a key. last is the inventory of the last
-// step, and lists all nodes that could not be scanned.
-func (s Status) repairInSteps(ctx context.Context, targets, readOnly quorum.Set, progress *scanProgress) (total Repaired, last inventory, _ error) {
+// It stops with an error if one of the targets is then still missing a key, unless it is read-only. last is the
+// inventory of the last step, and lists all nodes that could not be scanned.
+func (s Status) repairInSteps(ctx context.Context, targets quorum.Set, readOnly func() quorum.Set, progress *scanProgress) (total Repaired, last inventory, _ error) {
 	m := s.members
 	scans := make(map[*node.Node]*steppedScan)
 	for _, n := range s.Nodes {
@@ -164,8 +167,9 @@ func (s Status) repairInSteps(ctx context.Context, targets, readOnly quorum.Set,
 		last = takeInventory(m, func(n *node.Node) scanResult { return scans[n].step(ctx, n, m.RestartWait()) })
 		step := repair.Keys(ctx, m, last.disputed(m), repair.Options{ReadOnly: readOnly})
 		total.Copied += step.Copied
+		total.Missing |= step.Missing & targets
 		total.Doubt = slices.Compact(slices.Sorted(slices.Values(append(total.Doubt, step.Doubt...))))
-		if ctx.Err() != nil || step.Missing&targets != 0 {
+		if ctx.Err() != nil || (step.Missing&targets).Without(readOnly()) != 0 {
 			return total, last, cmp.Or(step.Err, errUnrepaired)
 		}
 
@@ -183,7 +187,10 @@ func (s Status) repairInSteps(ctx context.Context, targets, readOnly quorum.Set,
 	}
 }
 
-var errUnrepaired = errors.New("a key is being changed")
+var (
+	errUnrepaired = errors.New("a key is being changed")
+	errNotGiven   = errors.New("a node that lacks one is not at any address in --addr")
+)
 
 // steppedScan is the state of a scan of one node.
 type steppedScan struct {

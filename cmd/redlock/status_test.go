@@ -235,13 +235,7 @@ func TestGatesOnAClone(t *testing.T) {
 			w.must("doctor")
 			w.nodes = append(w.nodes, testutil.Server(w.T, "f:6379"))
 			originals, clones := w.nodes[:3], w.nodes[3:]
-			for i, original := range originals {
-				for _, key := range []string{schema.MetaKey, schema.NodesKey, schema.ServersKey} {
-					value, err := original.Get(key)
-					testutil.Must(w, err)
-					testutil.Must(w, clones[i].Set(key, value))
-				}
-			}
+			w.clone(originals, clones)
 			w.must("lock", "--for", "24h", "deploy")
 
 			for i := 1; i < len(clones); i++ {
@@ -324,6 +318,17 @@ func TestReadyIsCheapBesideOtherKeys(t *testing.T) {
 		w.Setenv("TMPDIR", filepath.Join(w.TempDir(), "missing"))
 		w.expect(w.run("status", "--ready", "a"), exitPass, "every check scans all keys")
 	})
+}
+
+// clone gives each of the clones the identity of the corresponding original, as starting it from a dump does.
+func (w *world) clone(originals, clones []*memory.Node) {
+	for i, original := range originals {
+		for _, key := range []string{schema.MetaKey, schema.NodesKey, schema.ServersKey} {
+			value, err := original.Get(key)
+			testutil.Must(w, err)
+			testutil.Must(w, clones[i].Set(key, value))
+		}
+	}
 }
 
 // wipe restarts a node without its data, and lets its restart wait pass long ago without a repair.
@@ -412,13 +417,9 @@ func TestReadyOfAClonesReplica(t *testing.T) {
 		w.must("doctor")
 		w.nodes = append(w.nodes, testutil.Server(w.T, "f:6379"))
 		originals, clones := w.nodes[:3], w.nodes[3:]
-		for i, original := range originals {
-			for _, key := range []string{schema.MetaKey, schema.NodesKey, schema.ServersKey} {
-				value, err := original.Get(key)
-				testutil.Must(w, err)
-				testutil.Must(w, clones[i].Set(key, value))
-			}
-			testutil.Replicate(w, clones[i], 1)
+		w.clone(originals, clones)
+		for _, n := range clones {
+			testutil.Replicate(w, n, 1)
 		}
 		w.must("lock", "--for", "24h", "deploy")
 
@@ -490,13 +491,7 @@ func TestReadyFallsBackDuringTheRepair(t *testing.T) {
 			w.nodes = append(w.nodes, testutil.Server(w.T, string(name)+":6379"))
 		}
 		originals, clones := w.nodes[:5], w.nodes[5:]
-		for i, original := range originals {
-			for _, key := range []string{schema.MetaKey, schema.NodesKey, schema.ServersKey} {
-				value, err := original.Get(key)
-				testutil.Must(w, err)
-				testutil.Must(w, clones[i].Set(key, value))
-			}
-		}
+		w.clone(originals, clones)
 		w.must("lock", "-a", production, "--for", "24h", "deploy")
 		want, _ := originals[0].Get("deploy")
 		w.run("status", "-a", staging) // starts the restart waits, and stores the addresses

@@ -3,6 +3,7 @@ package redlocktest_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"testing"
 	"testing/synctest"
@@ -85,6 +86,27 @@ func TestForget(t *testing.T) {
 			t.Errorf("got a second lease after %v, when the first had %v left", time.Since(start), lease.Left())
 		}
 	})
+}
+
+// Forget takes effect at once, so even the very next Unlock reports the loss.
+func TestUnlockRightAfterForget(t *testing.T) {
+	for _, mode := range []redlock.Mode{redlock.Fenced, redlock.Plain} {
+		for _, workTime := range []time.Duration{0, time.Second} {
+			t.Run(fmt.Sprintf("%v/%v", mode, workTime), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					nodes := redlocktest.Start(t, 3)
+					lease := mustLock(t, nodes.Locker(redlock.Config{Mode: mode}), "k")
+					time.Sleep(workTime)
+					synctest.Wait() // The third node gets the grant as well.
+
+					nodes.Forget()
+					if err := lease.Unlock(t.Context()); !errors.Is(err, redlock.ErrLost) {
+						t.Errorf("got %v, want ErrLost", err)
+					}
+				})
+			})
+		}
+	}
 }
 
 // A holder that is cut off learns that its lease is lost before another locker can acquire the key.

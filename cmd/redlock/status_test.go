@@ -263,6 +263,86 @@ func TestGatesOnAClone(t *testing.T) {
 	}
 }
 
+// Each of staging's servers stops just after it has answered its check, so that the repair reaches production.
+func TestReadyOfACloneThatStops(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.must("doctor")
+		w.nodes = append(w.nodes, testutil.Server(w.T, "f:6379"))
+		originals, clones := w.nodes[:3], w.nodes[3:]
+		w.clone(originals, clones)
+		w.run("status", "-a", "d,e,f") // starts the restart waits
+		time.Sleep(time.Minute)
+		w.must("lock", "--for", "24h", "deploy")
+
+		for _, n := range clones {
+			n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+				if cmd == "DBSIZE" {
+					n.SetFault(memory.Cut)
+				}
+				return n.Answer(c, cmd, args...)
+			})
+			w.run("status", "-a", "d,e,f", "--ready", n.Name)
+			n.Server().SetPreHook(n.Answer)
+			n.SetFault(memory.Healthy)
+		}
+
+		for _, n := range originals {
+			if !n.Exists("deploy") {
+				w.Errorf("%s has lost the ticket", n.Name)
+			}
+		}
+	})
+}
+
+// Staging repairs a semaphore's slot while another of its servers is down. Production must not get the limit.
+func TestReadyOnACloneCopiesNoLimit(t *testing.T) {
+	const production, staging = "a,b,c,d,e", "f,g,h,i,j"
+	inWorld(t, func(w *world) {
+		w.must("doctor", "-a", production)
+		for _, name := range "fghij" {
+			w.nodes = append(w.nodes, testutil.Server(w.T, string(name)+":6379"))
+		}
+		originals, clones := w.nodes[:5], w.nodes[5:]
+		w.clone(originals, clones)
+		w.run("status", "-a", staging) // starts the restart waits
+		time.Sleep(time.Minute)
+
+		w.must("lock", "-a", staging, "--for", "24h", "deploy")
+		ticket, _ := clones[0].Get("deploy")
+		slot := schema.SlotKey("pool", 0)
+		for _, n := range clones[1:] {
+			n.Execute([]string{"SET", slot, ticket, "EX", "86400"})
+			n.Execute([]string{"SET", schema.LimitKey(slot), "5", "EX", "86400"})
+		}
+		clones[1].SetFault(memory.Cut)
+		w.must("status", "-a", staging, "--ready", "f")
+
+		if onClone, onOriginal := clones[0].Exists(schema.LimitKey(slot)), originals[1].Exists(schema.LimitKey(slot)); !onClone || onOriginal {
+			w.Errorf("the limit was copied to the clone: %t, and to the original: %t", onClone, onOriginal)
+		}
+	}, "-a", production)
+}
+
+// A long scan passes a ticket that it cannot copy to a node that is not in --addr. Later checks must not forget that.
+func TestReadyRemembersAnUnrepairedKey(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.must("lock", "--for", "24h", "deploy")
+		testutil.Replicate(w, w.nodes[0], 1)
+		w.wipe(w.nodes[2])
+		w.pretendLongScan(1)
+
+		for range 3 {
+			if got := w.run("status", "-a", "a,b", "--ready", "replica", "--json"); !strings.Contains(got.stdout, "may still be missing") {
+				w.Errorf("got %+v, want a warning", got)
+			}
+		}
+		w.run("status", "-a", "a,b,c", "--ready", "replica")
+		if !w.nodes[2].Exists("deploy") {
+			w.Error("c still lacks the ticket after a check with its address")
+		}
+	})
+}
+
 func TestReadyWithoutPermissionToScan(t *testing.T) {
 	inWorld(t, func(w *world) {
 		for _, n := range w.nodes {
@@ -347,14 +427,19 @@ func (w *world) passesWithin(timeout time.Duration, args ...string) bool {
 // otherPages is the number of pages that pretendOtherKeys adds to a scan.
 const otherPages = 300
 
-// pretendOtherKeys makes each node report a million keys if isLarge is set, and return the key "deploy" only on
-// the last page of a long scan. It returns the number of pages that have been scanned.
+// pretendOtherKeys puts the key "deploy" on the last page of a long scan if isLarge is set. It returns the number
+// of pages that have been scanned.
 func (w *world) pretendOtherKeys(isLarge bool) *atomic.Int64 {
-	pages := new(atomic.Int64)
 	if !isLarge {
-		return pages
+		return new(atomic.Int64)
 	}
+	return w.pretendLongScan(otherPages)
+}
 
+// pretendLongScan makes each node report a million keys, and return the key "deploy" only on the given page,
+// counted from 1. It returns the number of pages that have been scanned.
+func (w *world) pretendLongScan(deployPage int) *atomic.Int64 {
+	pages := new(atomic.Int64)
 	w.Setenv("TMPDIR", w.TempDir())
 	for _, n := range w.nodes {
 		n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
@@ -363,14 +448,13 @@ func (w *world) pretendOtherKeys(isLarge bool) *atomic.Int64 {
 				c.WriteInt(1_000_000)
 			case "SCAN":
 				pages.Add(1)
-				next, _ := strconv.Atoi(args[0])
-				next = (next + 1) % otherPages
+				cursor, _ := strconv.Atoi(args[0])
 				var keys []string
-				if next == 0 {
+				if cursor+1 == deployPage {
 					keys = []string{"deploy"}
 				}
 				c.WriteLen(2)
-				c.WriteBulk(strconv.Itoa(next))
+				c.WriteBulk(strconv.Itoa((cursor + 1) % otherPages))
 				c.WriteStrings(keys)
 			default:
 				return n.Answer(c, cmd, args...)
@@ -520,7 +604,7 @@ func TestReadyWarnsOfAnUnlistedMaster(t *testing.T) {
 		w.nodes[2].Execute([]string{"DEL", "deploy"})
 
 		got := w.run("status", "-a", "a,b", "--ready", "replica", "--json")
-		if !strings.Contains(got.stdout, "a node that lacks one is not at any address in --addr") {
+		if !strings.Contains(got.stdout, "a node that lacks one was not reached at an address in --addr") {
 			w.Errorf("got %+v, want a warning", got)
 		}
 	})

@@ -7,6 +7,8 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+
+	"github.com/redis/go-redis/v9"
 )
 
 // scanProgress records how far the scan for a repair has come, in a file in the temporary directory. The file
@@ -16,16 +18,21 @@ type scanProgress struct {
 	Cursors    map[string]string // by [Node.life], because a cursor is valid for only one process
 	Done       bool
 	Unreadable bool // the scan has met keys that the Redis user may not read
+	Unrepaired bool // it has passed a key that it could not copy to a read-only node
 
 	path    string
 	saveErr error
 }
 
-// loadProgress returns the progress of repairing nodes since they last restarted or lost data.
-func loadProgress(nodes []Node) *scanProgress {
+// loadProgress returns the progress of repairing nodes since they last restarted or lost data. given are the
+// addresses that the check was given.
+func loadProgress(nodes []Node, given []*redis.Options) *scanProgress {
 	// The name depends on the nodes' random IDs, so a user without access to Redis cannot plant the file.
 	name := sha256.New()
 	fmt.Fprintln(name, os.Getuid())
+	for _, o := range given {
+		fmt.Fprintln(name, o.Addr) // A check with other addresses may be able to repair more nodes.
+	}
 	var lives []string
 	for _, n := range nodes {
 		fmt.Fprintln(name, n.id, n.at.Client().Options().Username) // Another user may be able to read more keys.
@@ -54,6 +61,8 @@ func (p *scanProgress) warning() string {
 	switch {
 	case p.Unreadable:
 		return mayBeMissing + "this Redis user is not allowed to read all keys"
+	case p.Unrepaired:
+		return mayBeMissing + errNotGiven.Error()
 	case p.saveErr != nil:
 		return "every check scans all keys, unless TMPDIR names a writable directory: " + p.saveErr.Error()
 	}

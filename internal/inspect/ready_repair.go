@@ -53,7 +53,7 @@ func (d *Deployment) Recover(ctx context.Context, s Status, nodes []Node) Recove
 	hasRestarted := slices.ContainsFunc(nodes, func(n Node) bool { return n.hasRestarted })
 	progress := &scanProgress{}
 	if s.hasLargeNode(ctx) {
-		progress = loadProgress(nodes)
+		progress = loadProgress(nodes, d.options)
 		if !hasRestarted || progress.Done {
 			return Recovery{Warning: progress.warning()}
 		}
@@ -65,13 +65,12 @@ func (d *Deployment) Recover(ctx context.Context, s Status, nodes []Node) Recove
 	}
 
 	// If the given addresses are a clone's, a stored one leads to the original deployment, whose tickets the clone's
-	// servers would outvote. So a node at such an address is changed only if the operator has asked about it alone.
-	readOnly := func() quorum.Set {
-		if len(nodes) == 1 {
-			return d.group.ReachedIndirectly().Without(targets)
-		}
-		return d.group.ReachedIndirectly()
+	// servers would outvote. So a node is changed only at an address that the operator has passed.
+	var named quorum.Set
+	if len(nodes) == 1 { // Its address is the argument of --ready.
+		named = targets
 	}
+	readOnly := func() quorum.Set { return d.group.ReachedIndirectly(named) }
 	repaired, unscanned, err := s.repairInSteps(ctx, targets, readOnly, progress)
 
 	// A valid ticket is on a majority of the nodes, so the scan cannot overlook it if it omits only a minority.
@@ -183,13 +182,15 @@ func (s Status) repairInSteps(ctx context.Context, targets quorum.Set, readOnly 
 		if isOver {
 			return total, last, nil
 		}
+
+		progress.Unrepaired = progress.Unrepaired || total.Missing != 0
 		progress.save()
 	}
 }
 
 var (
 	errUnrepaired = errors.New("a key is being changed")
-	errNotGiven   = errors.New("a node that lacks one is not at any address in --addr")
+	errNotGiven   = errors.New("a node that lacks one was not reached at an address in --addr")
 )
 
 // steppedScan is the state of a scan of one node.

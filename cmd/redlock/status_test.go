@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -266,32 +267,70 @@ func TestGatesOnAClone(t *testing.T) {
 // Each of staging's servers stops just after it has answered its check, so that the repair reaches production.
 func TestReadyOfACloneThatStops(t *testing.T) {
 	inWorld(t, func(w *world) {
-		w.must("doctor")
-		w.nodes = append(w.nodes, testutil.Server(w.T, "f:6379"))
-		originals, clones := w.nodes[:3], w.nodes[3:]
-		w.clone(originals, clones)
-		w.run("status", "-a", "d,e,f") // starts the restart waits
-		time.Sleep(time.Minute)
-		w.must("lock", "--for", "24h", "deploy")
+		originals, clones := w.startStaging()
+		for _, n := range clones {
+			w.checkWhileStopping(n, func(cmd string, _ []string) bool { return cmd == "DBSIZE" })
+		}
+		w.wantTicket(originals)
+	})
+}
+
+// Each of staging's servers has a leftover of production's ticket, and stops just as the repair deletes it.
+func TestReadyResendsNoWriteToTheOriginal(t *testing.T) {
+	inWorld(t, func(w *world) {
+		originals, clones := w.startStaging()
+		ticket, _ := originals[0].Get("deploy")
 
 		for _, n := range clones {
-			n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
-				if cmd == "DBSIZE" {
-					n.SetFault(memory.Cut)
-				}
-				return n.Answer(c, cmd, args...)
+			n.Execute([]string{"SET", "deploy", ticket, "EX", "86400"})
+			w.checkWhileStopping(n, func(cmd string, args []string) bool {
+				return strings.HasPrefix(cmd, "EVAL") && slices.Contains(args, ticket)
 			})
-			w.run("status", "-a", "d,e,f", "--ready", n.Name)
-			n.Server().SetPreHook(n.Answer)
-			n.SetFault(memory.Healthy)
+			n.Execute([]string{"DEL", "deploy"})
 		}
-
-		for _, n := range originals {
-			if !n.Exists("deploy") {
-				w.Errorf("%s has lost the ticket", n.Name)
-			}
-		}
+		w.wantTicket(originals)
 	})
+}
+
+// startStaging makes d, e and f a clone of production, which then gets the ticket "deploy".
+func (w *world) startStaging() (originals, clones []*memory.Node) {
+	w.must("doctor")
+	w.nodes = append(w.nodes, testutil.Server(w.T, "f:6379"))
+	originals, clones = w.nodes[:3], w.nodes[3:]
+	w.clone(originals, clones)
+	w.run("status", "-a", "d,e,f") // starts the restart waits
+	time.Sleep(time.Minute)
+	w.must("lock", "--for", "24h", "deploy")
+	return originals, clones
+}
+
+// checkWhileStopping runs --ready for a server of staging, which stops instead of executing a matching command.
+func (w *world) checkWhileStopping(n *memory.Node, matches func(cmd string, args []string) bool) {
+	var hasStopped atomic.Bool
+	n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+		if !matches(cmd, args) {
+			return n.Answer(c, cmd, args...)
+		}
+		hasStopped.Store(true)
+		n.SetFault(memory.Cut)
+		return true
+	})
+	w.run("status", "-a", "d,e,f", "--ready", n.Name)
+	if !hasStopped.Load() {
+		w.Errorf("%s has not received the command", n.Name)
+	}
+
+	n.Server().SetPreHook(n.Answer)
+	n.SetFault(memory.Healthy)
+}
+
+func (w *world) wantTicket(nodes []*memory.Node) {
+	w.Helper()
+	for _, n := range nodes {
+		if !n.Exists("deploy") {
+			w.Errorf("%s has lost the ticket", n.Name)
+		}
+	}
 }
 
 // Staging repairs a semaphore's slot while another of its servers is down. Production must not get the limit.

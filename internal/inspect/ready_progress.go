@@ -62,7 +62,7 @@ func (p *scanProgress) warning() string {
 	case p.Unreadable:
 		return mayBeMissing + "this Redis user is not allowed to read all keys"
 	case p.Unrepaired:
-		return mayBeMissing + errNotGiven.Error()
+		return mayBeMissing + "when the nodes were scanned, one that lacked such a key was not reached at an address in --addr"
 	case p.saveErr != nil:
 		return "every check scans all keys, unless TMPDIR names a writable directory: " + p.saveErr.Error()
 	}

@@ -70,7 +70,7 @@ func (d *Deployment) Recover(ctx context.Context, s Status, nodes []Node) Recove
 	if len(nodes) == 1 { // Its address is the argument of --ready.
 		named = targets
 	}
-	readOnly := func() quorum.Set { return d.group.ReachedIndirectly(named) }
+	readOnly := ^d.group.Pin(named)
 	repaired, unscanned, err := s.repairInSteps(ctx, targets, readOnly, progress)
 
 	// A valid ticket is on a majority of the nodes, so the scan cannot overlook it if it omits only a minority.
@@ -152,7 +152,7 @@ func (s Status) hasLargeNode(ctx context.Context) bool {
 // repairInSteps scans the nodes from where progress has left off, and repairs the keys that each step finds.
 // It stops with an error if one of the targets is then still missing a key, unless it is read-only. last is the
 // inventory of the last step, and lists all nodes that could not be scanned.
-func (s Status) repairInSteps(ctx context.Context, targets quorum.Set, readOnly func() quorum.Set, progress *scanProgress) (total Repaired, last inventory, _ error) {
+func (s Status) repairInSteps(ctx context.Context, targets, readOnly quorum.Set, progress *scanProgress) (total Repaired, last inventory, _ error) {
 	m := s.members
 	scans := make(map[*node.Node]*steppedScan)
 	for _, n := range s.Nodes {
@@ -168,7 +168,7 @@ func (s Status) repairInSteps(ctx context.Context, targets quorum.Set, readOnly 
 		total.Copied += step.Copied
 		total.Missing |= step.Missing & targets
 		total.Doubt = slices.Compact(slices.Sorted(slices.Values(append(total.Doubt, step.Doubt...))))
-		if ctx.Err() != nil || (step.Missing&targets).Without(readOnly()) != 0 {
+		if ctx.Err() != nil || (step.Missing&targets).Without(readOnly) != 0 {
 			return total, last, cmp.Or(step.Err, errUnrepaired)
 		}
 

@@ -61,6 +61,11 @@ var clientAdvice = []adviceRow{
 		follow:  useClientsAddresses,
 	},
 	{
+		name: "a database that no client uses", says: says(advice.UseSameDatabase), reports: "stored in database 0",
+		provoke: func(s *site) { s.exportURLs("redis://ADDR/1") },
+		follow:  useClientsAddresses,
+	},
+	{
 		name: "another deployment name", says: says(advice.UseSameSettings),
 		provoke: exporting("REDLOCK_DEPLOYMENT=other"),
 		follow:  thenExport("REDLOCK_DEPLOYMENT="),

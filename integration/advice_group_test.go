@@ -172,6 +172,11 @@ func (s *site) restartReplica(replica *machine, change func()) {
 
 var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 	{
+		name: "no user for the Sentinels", says: says(advice.FixLookup),
+		provoke: exporting("REDLOCK_SENTINEL_USER="),
+		follow:  func(s *site, text string) { exporting(s.quote(text, `REDLOCK_SENTINEL_USER`) + "=admin")(s) },
+	},
+	{
 		name: "a Sentinel as a node", says: says(advice.NameMaster),
 		provoke: func(s *site) { s.exportAddresses(s.sentinels()[0].addr()) },
 		follow:  useClientsAddresses,

@@ -133,9 +133,10 @@ var movingAdvice = []adviceRow{
 		provoke: func(s *site) { s.exportURLs("redis://ADDR") },
 		follow: func(s *site, text string) {
 			s.switchClients(func() { s.database = 0 })
-			s.exits(0, "admin 10.0.0.1 -n 1 "+s.quote(text, `DEL( quorumlock:\w+)+`))
+			cleanUp := "admin 10.0.0.1 " + s.quote(text, `-n \d+`) + " " + s.quote(text, `DEL( quorumlock:\w+)+`)
+			s.exits(0, cleanUp)
 			s.exits(0, "REDLOCK_ADDRS=redis://10.0.0.1/1 redlock run --wait 1m orders/later -- true") // The database still works.
-			s.exits(0, "admin 10.0.0.1 -n 1 "+s.quote(text, `DEL( quorumlock:\w+)+`))
+			s.exits(0, cleanUp)
 		},
 	},
 }

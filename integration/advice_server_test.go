@@ -41,20 +41,44 @@ func revoking(rules ...any) func(*site) {
 // granting returns the action that gives the clients' user the rules that match pattern in the advice.
 func granting(pattern string) func(*site, string) {
 	return func(s *site, text string) {
-		rules := "'" + strings.Join(strings.Fields(s.quote(text, pattern)), "' '") + "'"
 		s.exports = nil
-		s.reconfigure(s.nodes[:1], "ACL SETUSER locks "+rules)
+		s.reconfigure(s.nodes[:1], "ACL SETUSER locks "+s.quoteRules(text, pattern))
 		asClient(s)
 	}
 }
 
+// quoteRules returns the ACL rules that match pattern in the advice, as shell words.
+func (s *site) quoteRules(advice, pattern string) string {
+	return "'" + strings.Join(strings.Fields(s.quote(advice, pattern)), "' '") + "'"
+}
+
 var serverAdvice = []adviceRow{
 	{
-		name: "a missing permission", says: says(advice.Grant), procedure: reconfigure,
+		name: "a missing permission", says: says(advice.GrantOrAddUser), procedure: reconfigure,
 		provoke: revoking("-@scripting"), follow: granting(`~quorumlock:\* .* \+info`),
 	},
 	{
-		name: "no channels", says: says(advice.Grant), procedure: reconfigure, slow: true,
+		name: "a user that the application shares", says: says(advice.GrantOrAddUser), procedure: reconfigure,
+		provoke: func(s *site) {
+			for _, n := range s.nodes {
+				n.must("ACL", "SETUSER", "shop", "on", ">SHOP", "~orders/*", "~carts/*", "&*", "+@all")
+			}
+			exporting("REDLOCK_USER=shop", "REDLOCK_PASSWORD_FILE=", "REDLOCK_PASSWORD=SHOP")(s)
+		},
+		follow: func(s *site, text string) {
+			s.quote(text, `create a separate one`)
+			s.exports = nil
+			s.reconfigure(s.nodes, "ACL SETUSER shop-locks on '>LOCKS' '~orders/*' "+s.quoteRules(text, `~quorumlock:\* .* \+info`))
+			exporting("REDLOCK_USER=shop-locks", "REDLOCK_PASSWORD_FILE=", "REDLOCK_PASSWORD=LOCKS")(s)
+
+			app := redis.NewClient(&redis.Options{Addr: s.shared.addr(), Username: "shop", Password: "SHOP"})
+			defer app.Close()
+			testutil.Must(s.t, app.Publish(s.t.Context(), "events", "paid").Err())
+			testutil.Must(s.t, app.Keys(s.t.Context(), "carts/*").Err())
+		},
+	},
+	{
+		name: "no channels", says: says(advice.GrantOrAddUser), procedure: reconfigure, slow: true,
 		provoke: revoking("resetchannels"), follow: granting(`~quorumlock:\* .* \+info`),
 	},
 	{

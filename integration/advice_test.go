@@ -186,6 +186,7 @@ const (
 
 // bystanders are what an operator must not harm, besides the site's clients and their long-lived keys.
 type bystanders struct {
+	locker *redlock.Locker // the holder's
 	holder *redlock.Lease
 	app    redis.UniversalClient
 }
@@ -213,7 +214,8 @@ func (s *site) startBystanders() {
 // startHolders starts a holder, and leaves a ticket and a finished job.
 func (s *site) startHolders() {
 	s.t.Helper()
-	s.bystanders.holder = lock(s.t, dial(s.t, s.urls(), s.config), holderKey)
+	s.bystanders.locker = dial(s.t, s.urls(), s.config)
+	s.bystanders.holder = lock(s.t, s.bystanders.locker, holderKey)
 	s.leaveKeys()
 }
 
@@ -284,6 +286,7 @@ func (s *site) switchClients(change func()) {
 			s.try(fmt.Sprintf("redlock run --no-wait --ttl 3s --at-least %v orders/last-job -- true", longest)) // fails if the nodes are unfit
 			s.stopClients()
 			_ = s.bystanders.holder.Unlock(context.Background())
+			_ = s.bystanders.locker.Close() // Even an idle locker would set up its old nodes again.
 			s.giveUp(s.keptKeys()...)
 		},
 		func(st *step) {

@@ -111,7 +111,7 @@ func (abandoned) Err() error { return errAbandoned }
 // failoverRefusals is the equivalent of [sentinelRefusals], with advice that refers to
 // redis.FailoverOptions.
 var failoverRefusals = refusals{
-	{"NOAUTH", "Sentinel requires its own password: set SentinelPassword in the FailoverOptions"},
+	{"NOAUTH", "Sentinel requires its own password: set SentinelPassword in the FailoverOptions, and SentinelUsername if you use ACLs"},
 	{"WRONGPASS", "Sentinel rejected the credentials: check SentinelUsername and SentinelPassword in the FailoverOptions"},
 	{"without any password configured", "Sentinel has no password configured: remove SentinelPassword from the FailoverOptions"},
 	{"NOPERM", "the user in SentinelUsername needs +sentinel|get-master-addr-by-name"},

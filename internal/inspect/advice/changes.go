@@ -55,10 +55,11 @@ var (
 	UseListedNodes = change("give all clients the addresses that redlock nodes prints; listing another server does not make it a node, so to add one, run redlock nodes set" +
 		see(changeNodes))
 	UseClusterAddress = change("stop any Plain clients of this address, then use a single address for the cluster: redis://HOST:PORT?cluster=true" + see(switchClients))
-	UseOneDatabase    = change("unless that is a separate deployment, stop its clients, and restart them with this database" + see(switchClients) +
-		"; afterward, run DEL quorumlock:meta quorumlock:nodes in the unused database")
+	// UseOneDatabase takes the number of the other database.
+	UseOneDatabase = change("unless that is a separate deployment, stop its clients, and restart them with this database" + see(switchClients) +
+		"; afterward, select the unused database with redis-cli -n %v, and run DEL quorumlock:meta quorumlock:nodes there")
 	JoinServers = change("list the nodes of only one deployment; if these servers belong together, stop all clients, " +
-		"and run DEL quorumlock:meta quorumlock:nodes on each server before you restart them" + see(switchClients))
+		"and run DEL quorumlock:meta quorumlock:nodes on each server before you restart the clients" + see(switchClients))
 	UseFenced = change("if that would cause damage, and there is no proxy, use Fenced mode, which waits for replicas" + see("Move from Plain to Fenced"))
 	// SwitchClients takes what the clients should use instead.
 	SwitchClients = change("stop all clients, then restart them with %v" + see(switchClients))
@@ -82,8 +83,9 @@ var (
 
 // Advice about a server's settings and users.
 var (
-	Grant     = change("grant the missing permissions with ACL SETUSER, and update redis.conf" + see(reconfigure))
-	GrantInfo = change("grant +info with ACL SETUSER, and update redis.conf" + see(reconfigure) +
+	Grant          = change("grant the missing permissions with ACL SETUSER, and update redis.conf" + see(reconfigure))
+	GrantOrAddUser = change("if other programs share the user, create a separate one for locks; otherwise, " + Grant.text)
+	GrantInfo      = change("grant +info with ACL SETUSER, and update redis.conf" + see(reconfigure) +
 		"; if your provider hides the run ID, never restart a node while clients are running")
 	RestoreDefaultUser = change("move any programs that use the default user to a user of their own, then turn it off and give it all permissions" +
 		see("Restore the default user's permissions"))

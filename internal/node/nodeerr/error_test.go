@@ -15,7 +15,7 @@ func (s serverReply) RedisError()   {}
 func TestExplainScriptErrors(t *testing.T) {
 	const hash = "bd6f3018b28bbdb36260f19d3c44afed740db987"
 	const before, behind = "ERR Error running script (call to f_" + hash + "): @user_script:1: ", " script: " + hash + ", on @user_script:1."
-	const advice = " (the Redis user needs " + ACL + " and a pattern for your keys)"
+	const advice = " (" + NeedsACL + ")"
 	for _, c := range []struct {
 		version, reply, want string
 		permanent            bool

@@ -61,7 +61,7 @@ var clientAdvice = []adviceRow{
 		follow:  useClientsAddresses,
 	},
 	{
-		name: "a database that no client uses", says: says(advice.UseSameDatabase), reports: "stored in database 0",
+		name: "a database that no client uses", says: says(advice.UseOneDatabase), reports: "all your clients use database 0",
 		provoke: func(s *site) { s.exportURLs("redis://ADDR/1") },
 		follow:  useClientsAddresses,
 	},

@@ -56,8 +56,9 @@ var (
 		see(changeNodes))
 	UseClusterAddress = change("stop any Plain clients of this address, then use a single address for the cluster: redis://HOST:PORT?cluster=true" + see(switchClients))
 	// UseOneDatabase takes the number of the other database.
-	UseOneDatabase = change("unless that is a separate deployment, stop its clients, and restart them with this database" + see(switchClients) +
-		"; afterward, select the unused database with redis-cli -n %v, and run DEL quorumlock:meta quorumlock:nodes there")
+	UseOneDatabase = change("if all your clients use database %v, run doctor with their address; " +
+		"otherwise, unless that is a separate deployment, stop its clients, and restart them with this database" + see(switchClients) +
+		"; afterward, select the unused database with redis-cli -n %[1]v, and run DEL quorumlock:meta quorumlock:nodes there")
 	JoinServers = change("list the nodes of only one deployment; if these servers belong together, stop all clients, " +
 		"and run DEL quorumlock:meta quorumlock:nodes on each server before you restart the clients" + see(switchClients))
 	UseFenced = change("if that would cause damage, and there is no proxy, use Fenced mode, which waits for replicas" + see("Move from Plain to Fenced"))

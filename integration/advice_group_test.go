@@ -246,7 +246,11 @@ var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 	},
 	{
 		name: "no replica may be promoted", says: says(advice.RaisePriority), procedure: reconfigure,
-		provoke: onAllServers("CONFIG", "SET", "replica-priority", 0), follow: fixReplica("CONFIG SET replica-priority 100"),
+		provoke: onAllServers("CONFIG", "SET", "replica-priority", 0),
+		follow: func(s *site, text string) {
+			s.quote(text, `the master and at least one replica`)
+			s.reconfigure([]*machine{s.masters()[0], s.replicas()[0]}, "CONFIG SET replica-priority 100")
+		},
 	},
 	{
 		name: "a writable replica", says: says(advice.MakeReadOnly), procedure: reconfigure,
@@ -310,25 +314,48 @@ var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 	{
 		name: "a Sentinel was removed", reports: "if they were removed permanently",
 		provoke: func(s *site) {
-			spare := s.place(4, 26379)
-			spare.isSentinel = true
-			spare.ownConf = s.sentinels()[0].ownConf + spare.ownConf
-			startEmpty(spare)
+			spare := s.addSentinel()
 			for _, m := range s.sentinels() {
 				s.await("the Sentinels to meet", func() error { return m.shows("OK 4 usable", "SENTINEL", "CKQUORUM", "main") })
 			}
 			crash(spare)
 			s.grouped = without(s.grouped, []*machine{spare})
 		},
+		follow: resetSentinels,
+	},
+	{
+		name: "one of three Sentinels was removed", reports: "if they were removed permanently",
+		provoke: func(s *site) {
+			removed := s.sentinels()[2]
+			crash(removed)
+			s.grouped = without(s.grouped, []*machine{removed})
+			s.exportAddresses(fmt.Sprintf("redis://%s?master_name=main&addr=%s", s.sentinels()[0].addr(), s.sentinels()[1].addr()))
+		},
 		follow: func(s *site, text string) {
-			for _, m := range s.sentinels() {
-				s.exits(0, "admin "+m.cli()+" "+s.quote(text, `SENTINEL RESET \w+`))
-				// The advised 30 s allow for this.
-				s.await("the Sentinel to recover", func() error { return m.shows("OK 3 usable", "SENTINEL", "CKQUORUM", "main") })
-			}
+			s.quote(text, `replacements until there are at least three`)
+			s.addSentinel()
+			resetSentinels(s, text)
 		},
 	},
 })
+
+// addSentinel starts another Sentinel in a fourth zone.
+func (s *site) addSentinel() *machine {
+	added := s.place(4, 26379)
+	added.isSentinel = true
+	added.ownConf = s.sentinels()[0].ownConf + added.ownConf
+	startEmpty(added)
+	return added
+}
+
+// resetSentinels runs the advice's SENTINEL RESET on each Sentinel, after which each must know three.
+func resetSentinels(s *site, text string) {
+	for _, m := range s.sentinels() {
+		s.exits(0, "admin "+m.cli()+" "+s.quote(text, `SENTINEL RESET \w+`))
+		// The advised 30 s allow for this.
+		s.await("the Sentinel to recover", func() error { return m.shows("OK 3 usable", "SENTINEL", "CKQUORUM", "main") })
+	}
+}
 
 // slowRows gives rows a setup, unless they have their own, and marks them as slow.
 func slowRows(setUp func(*site), rows []adviceRow) []adviceRow {

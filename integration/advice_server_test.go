@@ -185,6 +185,14 @@ var serverAdvice = []adviceRow{
 		},
 	},
 	{
+		name: "an empty database beside the clients'", says: says(advice.StartClient),
+		provoke: func(s *site) { s.exportURLs("redis://ADDR/2") },
+		follow: func(s *site, text string) {
+			s.quote(text, `do not lock here`)
+			useClientsAddresses(s, text)
+		},
+	},
+	{
 		name: "Plain clients without --plain", says: says(advice.StartClient),
 		setUp:   plainMasters(3),
 		provoke: func(s *site) { s.flags = "" },

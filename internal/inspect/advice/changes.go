@@ -72,8 +72,9 @@ var (
 
 // Advice about starting and stopping servers.
 var (
-	StartClient = change("for a new deployment, start a client, or run redlock init if no client has ever held a lock at these addresses; " +
-		"for a new node of an existing one, run redlock nodes set instead; if your clients use Plain mode, pass --plain")
+	StartClient = change("if your clients already lock elsewhere, do not lock here: use their addresses and database, and add any new node with redlock nodes set; " +
+		"if they use Plain mode, pass --plain; " +
+		"for a new deployment, start a client, or run redlock init if no client has ever held a lock at these addresses")
 	StartOthers   = change("start the other nodes and make sure that they accept writes, even if some have to start empty" + see("When no majority of the nodes is left"))
 	StopOldServer = change("stop the old server, and make the node's address lead to the new one for all clients" + see("Replace a machine"))
 	Restart       = change("restart only one node at a time, and only when doctor reports no problem" + see(restartNode))
@@ -126,7 +127,7 @@ var (
 	FixReplicaLogin  = change("correct masteruser and masterauth on %v with CONFIG SET, or the user on %v with ACL SETUSER, and update redis.conf" + see(reconfigure))
 	FixSentinelLogin = change("check the user on the first; then set sentinel-user and sentinel-pass on the second with SENTINEL CONFIG SET, " +
 		"even if they are correct, so that it reconnects")
-	RaisePriority   = change("raise the priority of one with CONFIG SET, and update redis.conf" + see(reconfigure))
+	RaisePriority   = change("raise replica-priority on the master and at least one replica with CONFIG SET, and update redis.conf" + see(reconfigure))
 	MakeReadOnly    = change("unless another program writes to it, run CONFIG SET replica-read-only yes on it, and update redis.conf" + see(reconfigure))
 	ServeStaleData  = change("run CONFIG SET replica-serve-stale-data yes on it for the duration of the failover" + see(reconfigure))
 	ResyncReplica   = change("set replica-ignore-maxmemory yes in its redis.conf, and restart it without its data while it is a replica" + see("Restart a Sentinel group"))

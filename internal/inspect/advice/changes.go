@@ -56,9 +56,9 @@ var (
 		see(changeNodes))
 	UseClusterAddress = change("stop any Plain clients of this address, then use a single address for the cluster: redis://HOST:PORT?cluster=true" + see(switchClients))
 	// UseOneDatabase takes the number of the other database.
-	UseOneDatabase = change("if all your clients use database %v, run doctor with their address; " +
-		"otherwise, unless that is a separate deployment, stop its clients, and restart them with this database" + see(switchClients) +
-		"; afterward, select the unused database with redis-cli -n %[1]v, and run DEL quorumlock:meta quorumlock:nodes there")
+	UseOneDatabase = change("if all your clients use database %v, run doctor with their address; if that is a separate deployment, leave it alone; " +
+		"otherwise, stop its clients, and restart them with this database" + see(switchClients) +
+		"; only once no client uses database %[1]v, select it with redis-cli -n %[1]v, and run DEL quorumlock:meta quorumlock:nodes there")
 	JoinServers = change("list the nodes of only one deployment; if these servers belong together, stop all clients, " +
 		"and run DEL quorumlock:meta quorumlock:nodes on each server before you restart the clients" + see(switchClients))
 	UseFenced = change("if that would cause damage, and there is no proxy, use Fenced mode, which waits for replicas" + see("Move from Plain to Fenced"))
@@ -72,9 +72,9 @@ var (
 
 // Advice about starting and stopping servers.
 var (
-	StartClient = change("if your clients already lock elsewhere, do not lock here: use their addresses and database, and add any new node with redlock nodes set; " +
-		"if they use Plain mode, pass --plain; " +
-		"for a new deployment, start a client, or run redlock init if no client has ever held a lock at these addresses")
+	StartClient = change("if your clients use Plain mode, pass --plain and their addresses; " +
+		"if they use Fenced mode elsewhere, do not lock here: use their addresses and database, and add any new node with redlock nodes set; " +
+		"otherwise, start a client, or run redlock init if no client has ever held a lock at these addresses")
 	StartOthers   = change("start the other nodes and make sure that they accept writes, even if some have to start empty" + see("When no majority of the nodes is left"))
 	StopOldServer = change("stop the old server, and make the node's address lead to the new one for all clients" + see("Replace a machine"))
 	Restart       = change("restart only one node at a time, and only when doctor reports no problem" + see(restartNode))

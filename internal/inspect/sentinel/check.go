@@ -145,8 +145,8 @@ func (s Survey) CheckRecovered() error {
 }
 
 func (v View) missingAdvice() string {
-	return fmt.Sprintf("start the missing Sentinels; if they were removed permanently, start replacements until there are at least three, "+
-		"then run SENTINEL RESET %s on each Sentinel, 30s apart", v.Master["name"])
+	return fmt.Sprintf("start the missing Sentinels; if they were removed permanently, "+
+		"start replacements until there are at least three, and more than the quorum, then run SENTINEL RESET %s on each Sentinel, 30s apart", v.Master["name"])
 }
 
 // IsStuck reports whether the Sentinel is leading a failover whose new master has died. Sentinel never

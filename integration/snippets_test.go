@@ -174,14 +174,16 @@ func TestOnceSnippet(t *testing.T) {
 	t.Parallel()
 	once := func(ctx context.Context, locker *redlock.Locker, report workFunc) error {
 		// From docs/locks.md:
-		patient := locker.WithMaxWait(0)
-		err := patient.Once(ctx, "report", time.Hour, report)
-		skipped := redlock.NotStarted(err) && errors.Is(err, redlock.ErrHeld)
-		if err != nil && !skipped {
-			log.Print(err)
+		runReport := func(locker *redlock.Locker) {
+			err := locker.Once(ctx, "report", time.Hour, report)
+			skipped := redlock.NotStarted(err) && errors.Is(err, redlock.ErrHeld)
+			if err != nil && !skipped {
+				log.Print(err)
+			}
 		}
+		runReport(locker.WithMaxWait(0))
 		// End.
-		return err
+		return nil
 	}
 
 	eachFault(t, bothModes, func(t *testing.T, c *contest, fault func()) {

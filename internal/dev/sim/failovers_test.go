@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -268,10 +269,19 @@ func (f *fleet) call(ctx context.Context, p *instance, client int, r *rand.Rand,
 		use(h)
 	}
 	err := c.Lock(ctx, call)
-	if err != nil && call.Strategy.Waits && ctx.Err() == nil {
+	if err != nil && call.Strategy.Waits && ctx.Err() == nil && !f.isAmbiguousAddress(err) {
 		f.broken("a call of process %d gave up waiting before its context ended: %v", p.id, err)
 	}
 	return err
+}
+
+// isAmbiguousAddress reports whether err is the refusal of an address that a failover may have switched while a client
+// was checking it. The client cannot tell that from a load balancer, and must refuse; see
+// TestAddressSwitchesDuringItsCheck in package members. It must still get locks again after the faults.
+func (f *fleet) isAmbiguousAddress(err error) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.tally.promotions > 0 && strings.Contains(err.Error(), "routes to multiple servers")
 }
 
 // backOff sleeps before a client's next attempt, and returns false if ctx is canceled. Clients retry

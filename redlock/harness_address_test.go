@@ -35,8 +35,8 @@ func withSpareServer(t *testing.T, test func(*testing.T, *addressBook)) {
 	})
 }
 
-// withTwoAddresses is like withSpareServer, but the list also stores an IP address for each node.
-func withTwoAddresses(t *testing.T, test func(*testing.T, *addressBook)) {
+// withListedIPs is like withSpareServer, but the list stores each node's IP address instead of its name.
+func withListedIPs(t *testing.T, test func(*testing.T, *addressBook)) {
 	defer testutil.ClearPools()
 	synctest.Test(t, func(t *testing.T) {
 		book := newAddressBook(t, "abcx")
@@ -44,6 +44,13 @@ func withTwoAddresses(t *testing.T, test func(*testing.T, *addressBook)) {
 			book.point(ip, abc[i][0])
 		}
 		book.initialize(ipsOfABC...)
+		test(t, book)
+	})
+}
+
+// withTwoAddresses is like withListedIPs, but the list stores the names too.
+func withTwoAddresses(t *testing.T, test func(*testing.T, *addressBook)) {
+	withListedIPs(t, func(t *testing.T, book *addressBook) {
 		testutil.Must(t, book.service("adds the names", abc...).Close())
 		test(t, book)
 	})

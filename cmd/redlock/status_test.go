@@ -337,12 +337,7 @@ func (w *world) wantTicket(nodes []*memory.Node) {
 func TestReadyOnACloneCopiesNoLimit(t *testing.T) {
 	const production, staging = "a,b,c,d,e", "f,g,h,i,j"
 	inWorld(t, func(w *world) {
-		w.must("doctor", "-a", production)
-		for _, name := range "fghij" {
-			w.nodes = append(w.nodes, testutil.Server(w.T, string(name)+":6379"))
-		}
-		originals, clones := w.nodes[:5], w.nodes[5:]
-		w.clone(originals, clones)
+		originals, clones := w.cloneFiveNodes()
 		w.run("status", "-a", staging) // starts the restart waits
 		time.Sleep(time.Minute)
 
@@ -448,6 +443,17 @@ func (w *world) clone(originals, clones []*memory.Node) {
 			testutil.Must(w, clones[i].Set(key, value))
 		}
 	}
+}
+
+// cloneFiveNodes starts f to j as a clone of the deployment a to e.
+func (w *world) cloneFiveNodes() (originals, clones []*memory.Node) {
+	w.must("doctor", "-a", "a,b,c,d,e")
+	for _, name := range "fghij" {
+		w.nodes = append(w.nodes, testutil.Server(w.T, string(name)+":6379"))
+	}
+	originals, clones = w.nodes[:5], w.nodes[5:]
+	w.clone(originals, clones)
+	return originals, clones
 }
 
 // wipe restarts a node without its data, and lets its restart wait pass long ago without a repair.
@@ -609,12 +615,7 @@ func TestLastReadyCompletesTheRepair(t *testing.T) {
 func TestReadyFallsBackDuringTheRepair(t *testing.T) {
 	const production, staging = "a,b,c,d,e", "f,g,h,i,j"
 	inWorld(t, func(w *world) {
-		w.must("doctor", "-a", production)
-		for _, name := range "fghij" {
-			w.nodes = append(w.nodes, testutil.Server(w.T, string(name)+":6379"))
-		}
-		originals, clones := w.nodes[:5], w.nodes[5:]
-		w.clone(originals, clones)
+		originals, clones := w.cloneFiveNodes()
 		w.must("lock", "-a", production, "--for", "24h", "deploy")
 		want, _ := originals[0].Get("deploy")
 		w.run("status", "-a", staging) // starts the restart waits, and stores the addresses

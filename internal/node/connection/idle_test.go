@@ -1,12 +1,15 @@
 package connection
 
 import (
+	"context"
 	"io"
 	"net"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 )
@@ -75,5 +78,31 @@ func TestWatchedConn(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+// A client that is made from another's options gets that client's connections. A background read of such a
+// connection would overlap with its writes, so only the innermost one may be watched.
+func TestNestedConnIsWatchedOnce(t *testing.T) {
+	pipe, server := net.Pipe()
+	defer server.Close()
+	dial := func(context.Context, string, string) (net.Conn, error) { return pipe, nil }
+	first := NewClient(t.Context(), &redis.Options{Addr: "node:6379", Dialer: dial}, time.Second)
+	defer first.Close()
+	second := NewClient(t.Context(), first.Options(), time.Second)
+	defer second.Close()
+
+	opened, err := second.Options().Dialer(t.Context(), "tcp", "node:6379")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer opened.Close()
+
+	inner, ok := opened.(*conn).Conn.(*conn)
+	if !ok {
+		t.Fatalf("the outer connection uses a %T, want the first client's connection", opened.(*conn).Conn)
+	}
+	if _, ok := inner.Conn.(*watchedConn); !ok {
+		t.Errorf("the inner connection uses a %T, want it to be watched", inner.Conn)
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
+	"github.com/redis/go-redis/v9/maintnotifications"
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
@@ -231,6 +232,8 @@ func (p *process) options() (to []*redis.Options) {
 	other := p.addrs[0]
 	for _, n := range p.addrs {
 		to = append(to, &redis.Options{Addr: p.nameOf(n), MaxRetries: -1, DialerRetries: 1, ContextTimeoutEnabled: true, PoolSize: 1000, PipelinePoolSize: -1,
+			// go-redis holds a mutex while it asks for these notifications. If Close waited for it, fake time would stop.
+			MaintNotificationsConfig: &maintnotifications.Config{Mode: maintnotifications.ModeDisabled},
 			Dialer: func(ctx context.Context, _, addr string) (net.Conn, error) {
 				i := slices.IndexFunc(p.nodes, func(n *memory.Node) bool { return n.Name == addr || n.Name == "1"+addr })
 				n, link := p.nodes[i], p.links[i]

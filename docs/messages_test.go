@@ -71,7 +71,7 @@ var (
 
 // notMessages contains the first words of the commands and settings that the manual quotes.
 var notMessages = strings.Fields(`redlock bench chaos failover nodes run spread status
-	chronyc docker go kubectl make redis-cli sleep ssh systemctl
+	admin chronyc docker go kubectl make redis-cli sleep ssh systemctl
 	appendfsync appendonly makestep maxmemory-policy repl-backlog-size repl-diskless-sync-delay user
 	maxUnavailable: podManagementPolicy: publishNotReadyAddresses:`)
 

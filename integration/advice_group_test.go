@@ -170,6 +170,22 @@ func (s *site) restartReplica(replica *machine, change func()) {
 	s.exports = exports
 }
 
+// resyncReplica returns the action that turns on a setting of the first replica, and restarts it without its data.
+// The replica must then have the keys that it was missing.
+func resyncReplica(setting string) func(*site, string) {
+	return func(s *site, text string) {
+		replica := s.replicas()[0]
+		s.restartReplica(replica, func() {
+			replica.editConf(setting+" no", s.quote(text, setting+" yes"))
+			if strings.Contains(text, "without its data") {
+				testutil.Must(s.t, os.RemoveAll(filepath.Join(replica.dir, "appendonlydir")))
+				testutil.Must(s.t, os.RemoveAll(filepath.Join(replica.dir, "dump.rdb")))
+			}
+		})
+		s.wantKeys(replica)
+	}
+}
+
 var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 	{
 		name: "no user for the Sentinels", says: says(advice.FixLookup),
@@ -253,9 +269,14 @@ var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 		},
 	},
 	{
-		name: "a writable replica", says: says(advice.MakeReadOnly), procedure: reconfigure,
-		provoke: onReplica("CONFIG", "SET", "replica-read-only", "no"),
-		follow:  func(s *site, text string) { s.setAsAdvised(text, s.replicas()[0]) },
+		name: "a writable replica", says: says(advice.MakeReadOnly), procedure: restartGroup,
+		provoke: func(s *site) {
+			replica := s.replicas()[0]
+			replica.must("CONFIG", "SET", "replica-read-only", "no")
+			replica.must("CONFIG", "REWRITE")
+			s.await("the ticket to replicate", func() error { return replica.shows("1", "DEL", s.clients.ticket) })
+		},
+		follow: resyncReplica("replica-read-only"),
 	},
 	{
 		name: "Redis 6 without stale data", says: says(advice.ServeStaleData), procedure: reconfigure,
@@ -275,14 +296,7 @@ var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 			replica.must("CONFIG", "SET", "maxmemory-policy", "noeviction", "maxmemory", 0)
 			replica.must("CONFIG", "REWRITE")
 		},
-		follow: func(s *site, text string) {
-			replica := s.replicas()[0]
-			s.restartReplica(replica, func() {
-				replica.editConf(`replica-ignore-maxmemory no`, s.quote(text, `replica-ignore-maxmemory yes`))
-				testutil.Must(s.t, os.RemoveAll(filepath.Join(replica.dir, "appendonlydir")))
-				testutil.Must(s.t, os.RemoveAll(filepath.Join(replica.dir, "dump.rdb")))
-			})
-		},
+		follow: resyncReplica("replica-ignore-maxmemory"),
 	},
 	{
 		name: "a renamed command", says: says(advice.RestoreCommands), procedure: restartGroup,

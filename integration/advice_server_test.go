@@ -199,7 +199,7 @@ var serverAdvice = []adviceRow{
 		follow:  addFlags("--plain"),
 	},
 	{
-		name: "one node is empty and one is down", says: says(advice.StartOthers), procedure: "When no majority of the nodes is left", slow: true, emptiesNode: true,
+		name: "one node is empty and one is down", says: says(advice.StartOthers), procedure: noMajority, slow: true, emptiesNode: true,
 		provoke: func(s *site) {
 			crash(s.nodes[0])
 			shutDown(s.nodes[1])

@@ -540,8 +540,9 @@ func (s *site) change(next []*memory.Node, maxTTL time.Duration) bool {
 		// A server that was removed two changes ago knows none of the current nodes.
 		for _, n := range s.without(s.given) {
 			if strings.Contains(err.Error(), n.Name) {
-				s.note("%s is refused, and starts empty", names([]*memory.Node{n}))
-				n.Restart(true)
+				s.note("%s is refused, and the operator deletes its settings and its list", names([]*memory.Node{n}))
+				n.Del(schema.MetaKey)
+				n.Del(schema.NodesKey)
 			}
 		}
 		err = s.tryChange(next, maxTTL, limit)

@@ -128,12 +128,18 @@ var (
 	FixSentinelLogin = change("check the user on the first; then set sentinel-user and sentinel-pass on the second with SENTINEL CONFIG SET, " +
 		"even if they are correct, so that it reconnects")
 	RaisePriority   = change("raise replica-priority on the master and at least one replica with CONFIG SET, and update redis.conf" + see(reconfigure))
-	MakeReadOnly    = change("unless another program writes to it, run CONFIG SET replica-read-only yes on it, and update redis.conf" + see(reconfigure))
+	MakeReadOnly    = change("unless another program writes to it, " + resyncWith("replica-read-only yes"))
 	ServeStaleData  = change("run CONFIG SET replica-serve-stale-data yes on it for the duration of the failover" + see(reconfigure))
-	ResyncReplica   = change("set replica-ignore-maxmemory yes in its redis.conf, and restart it without its data while it is a replica" + see("Restart a Sentinel group"))
+	ResyncReplica   = change(resyncWith("replica-ignore-maxmemory yes"))
 	RestoreCommands = change("remove the rename-command line, and restrict the command with ACL rules instead" + see("Restart a Sentinel group") +
-		"; until the master has restarted, fail over with SENTINEL FAILOVER, which causes a restart wait")
+		"; until the master has restarted, stop any Plain clients and fail over with SENTINEL FAILOVER, which causes a restart wait")
 )
+
+// resyncWith returns the advice for a replica whose data may differ from its master's. Correcting the setting alone
+// would hide the difference from redlock failover, and only a full sync removes it.
+func resyncWith(setting string) string {
+	return "set " + setting + " in its redis.conf, and restart it without its data while it is a replica" + see("Restart a Sentinel group")
+}
 
 // Advice about tickets and finished jobs.
 var (

@@ -177,10 +177,9 @@ func resyncReplica(setting string) func(*site, string) {
 		replica := s.replicas()[0]
 		s.restartReplica(replica, func() {
 			replica.editConf(setting+" no", s.quote(text, setting+" yes"))
-			if strings.Contains(text, "without its data") {
-				testutil.Must(s.t, os.RemoveAll(filepath.Join(replica.dir, "appendonlydir")))
-				testutil.Must(s.t, os.RemoveAll(filepath.Join(replica.dir, "dump.rdb")))
-			}
+			s.quote(text, "without its data")
+			testutil.Must(s.t, os.RemoveAll(filepath.Join(replica.dir, "appendonlydir")))
+			testutil.Must(s.t, os.RemoveAll(filepath.Join(replica.dir, "dump.rdb")))
 		})
 		s.wantKeys(replica)
 	}

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"errors"
 	"os"
 	"slices"
 	"strings"
@@ -64,10 +63,12 @@ func inPlainMode(setUp func(*site)) func(*site) {
 	}
 }
 
-// waitAsForRestart lets the locks of a stopped server expire, except for the hour-long ones.
+// plainWait lets the locks of a stopped server expire, except for the hour-long ones.
+const plainWait = redlock.DefaultTTL * 12 / 10
+
 func (s *site) waitAsForRestart(st *step) {
 	s.quote(st.text, `wait as for a restart`)
-	time.Sleep(redlock.DefaultTTL * 12 / 10)
+	time.Sleep(plainWait)
 }
 
 // The other two nodes keep the hour-long keys.
@@ -87,6 +88,7 @@ func replacePlain(s *site) {
 func movePlain(s *site) {
 	n, spare := s.nodes[0], s.machines[3]
 	s.move(n, spare, func() {
+		time.Sleep(plainWait)
 		testutil.Must(s.t, os.Rename(n.dir, spare.dir))
 		boot(spare)
 	})
@@ -143,19 +145,9 @@ func restartPlainGroup(s *site) {
 	}
 
 	master := s.masters()[0]
-	s.wantOutput(s.exits(1, "redlock failover "+master.addr()), "stop any Plain clients")
-	s.switchClients(func() {
-		failOver := s.quote(procedures(s.t)[restartGroup], `admin SENTINEL-HOST .* main`)
-		s.exits(0, failOver, "SENTINEL-HOST -p 26379", s.sentinels()[0].cli())
-		s.await("the new master", func() error {
-			output, _ := s.try("redlock doctor")
-			if !strings.Contains(output, "grants locks at") || strings.Contains(output, "grants locks at "+master.addr()) {
-				return errors.New(output)
-			}
-			return nil
-		})
-		restart(master)
-	})
+	s.wantOutput(s.exits(1, "redlock failover "+master.addr()), failOverAlone)
+	s.switchClients(func() { s.failOverAlone(master) })
+	restart(master)
 }
 
 func restartPlainCluster(s *site) {

@@ -30,6 +30,7 @@ var fullRestart = flag.Bool("full-restart", false,
 
 const (
 	restartGroup   = "Restart a Sentinel group"
+	failOverAlone  = "Fail over with Sentinel alone"
 	restartCluster = "Restart a cluster"
 	restartPods    = "Restart by a StatefulSet"
 )
@@ -107,6 +108,21 @@ func (s *site) restartMachine(server *machine) {
 		}
 	}
 	s.exits(0, "redlock status --ready "+s.sentinels()[0].addr())
+}
+
+// failOverAlone follows the procedure that replaces a group's master without redlock failover. The caller stops
+// and starts any Plain clients.
+func (s *site) failOverAlone(master *machine) {
+	s.follow(failOverAlone,
+		func(*step) {}, // No other program is writing.
+		func(st *step) { st.run("SENTINEL-HOST -p 26379", s.sentinels()[0].cli()) },
+		func(st *step) { st.run("OLD-MASTER", master.cli()) },
+		func(*step) {
+			if err := master.do("SET", appKey, "lost").Err(); err == nil {
+				s.t.Error("the old master still accepts writes")
+			}
+		},
+	)
 }
 
 // restartServer follows the manual procedure to restart a cluster server.

@@ -132,7 +132,7 @@ var (
 	ServeStaleData  = change("run CONFIG SET replica-serve-stale-data yes on it for the duration of the failover" + see(reconfigure))
 	ResyncReplica   = change(resyncWith("replica-ignore-maxmemory yes"))
 	RestoreCommands = change("remove the rename-command line, and restrict the command with ACL rules instead" + see("Restart a Sentinel group") +
-		"; until the master has restarted, stop any Plain clients and fail over with SENTINEL FAILOVER, which causes a restart wait")
+		"; to replace a master that has the line" + thenSee("Fail over with Sentinel alone"))
 )
 
 // resyncWith returns the advice for a replica whose data may differ from its master's. Correcting the setting alone

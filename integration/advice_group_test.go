@@ -312,6 +312,31 @@ var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 		},
 	},
 	{
+		name: "a master that Sentinel cannot demote", says: says(advice.RestoreCommands), procedure: failOverAlone,
+		setUp: func(s *site) {
+			sentinelGroup(s)
+			master := s.masters()[0]
+			shutDown(master)
+			master.editConf(`$`, "\nrename-command REPLICAOF \"\"\nrename-command SLAVEOF \"\"\n")
+			master.editConf(` \+(replicaof|slaveof)`, "")
+			boot(master)
+			s.await("the restart wait", func() error { return s.succeeds("redlock status --can-stop " + s.replicas()[0].addr()) })
+		},
+		follow: func(s *site, _ string) {
+			master := s.masters()[0]
+			stop := func() {
+				s.stopClients()
+				_ = s.bystanders.locker.Close()
+			}
+			start := func() {
+				s.restartClients()
+				s.startHolders()
+			}
+			master.editConf(`rename-command .*`, "")
+			s.failOverAlone(master, stop, start)
+		},
+	},
+	{
 		name: "a Sentinel has a wrong password", says: says(advice.FixSentinelLogin),
 		provoke: func(s *site) {
 			first := s.sentinels()[0]

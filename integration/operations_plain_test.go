@@ -146,7 +146,7 @@ func restartPlainGroup(s *site) {
 
 	master := s.masters()[0]
 	s.wantOutput(s.exits(1, "redlock failover "+master.addr()), failOverAlone)
-	s.switchClients(func() { s.failOverAlone(master) })
+	s.switchClients(func() { s.failOverAlone(master, func() {}, func() {}) }) // It stops and starts the clients.
 	restart(master)
 }
 

@@ -110,17 +110,33 @@ func (s *site) restartMachine(server *machine) {
 	s.exits(0, "redlock status --ready "+s.sentinels()[0].addr())
 }
 
-// failOverAlone follows the procedure that replaces a group's master without redlock failover. The caller stops
-// and starts any Plain clients.
-func (s *site) failOverAlone(master *machine) {
+// failOverAlone follows the procedure that replaces a group's master without redlock failover. stop and start are
+// its first and last steps.
+func (s *site) failOverAlone(old *machine, stop, start func()) {
+	onSentinel := []string{"SENTINEL-HOST -p 26379", s.sentinels()[0].cli()}
+	var successor string // its host and port
 	s.follow(failOverAlone,
-		func(*step) {}, // No other program is writing.
-		func(st *step) { st.run("SENTINEL-HOST -p 26379", s.sentinels()[0].cli()) },
-		func(st *step) { st.run("OLD-MASTER", master.cli()) },
+		func(*step) { stop() },
+		func(st *step) { s.wantOutput(st.run(onSentinel...), "OK") },
+		func(st *step) {
+			s.await("another master", func() error {
+				successor = strings.Join(strings.Fields(st.run(onSentinel...)), " ")
+				if successor == fmt.Sprint(old.host, " ", old.port) {
+					return errors.New("the Sentinel still names " + successor)
+				}
+				return nil
+			})
+		},
+		func(st *step) {
+			shutDown(old)
+			old.editConf(`$`, "\n"+strings.Replace(st.says("replicaof NEW-MASTER PORT"), "NEW-MASTER PORT", successor, 1)+"\n")
+			boot(old)
+		},
 		func(*step) {
-			if err := master.do("SET", appKey, "lost").Err(); err == nil {
+			if err := old.do("SET", appKey, "lost").Err(); err == nil {
 				s.t.Error("the old master still accepts writes")
 			}
+			start()
 		},
 	)
 }

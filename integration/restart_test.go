@@ -117,6 +117,15 @@ func (s *site) failOverAlone(old *machine, stop, start func()) {
 	var successor string // its host and port
 	s.follow(failOverAlone,
 		func(*step) { stop() },
+		func(st *step) {
+			inSync := regexp.MustCompile(st.says("state=online") + `,.*,lag=[01]\b`)
+			s.await("the replicas", func() error {
+				if info := st.run("OLD-MASTER", old.cli()); len(inSync.FindAllString(info, -1)) < len(s.servers())-1 {
+					return errors.New(info)
+				}
+				return nil
+			})
+		},
 		func(st *step) { s.wantOutput(st.run(onSentinel...), "OK") },
 		func(st *step) {
 			s.await("another master", func() error {
@@ -137,6 +146,7 @@ func (s *site) failOverAlone(old *machine, stop, start func()) {
 				s.t.Error("the old master still accepts writes")
 			}
 			start()
+			s.await("doctor to pass", func() error { return s.succeeds("redlock doctor") })
 		},
 	)
 }

@@ -68,6 +68,10 @@ func TestCopiesAreFound(t *testing.T) {
 			n.clone("a", "x")
 			n.servers['a'].Restart(false)
 		}, "x", "abc", "x:6379 and a:6379"},
+		"a clone beside a node that has lost its data": {func(n *network) {
+			n.clone("a", "x")
+			n.servers['b'].Restart(true)
+		}, "x", "abc", "x:6379 and a:6379"},
 		"a stored address leads to a copy": {func(n *network) {
 			n.storeAlias('x')
 			n.clone("a", "x")
@@ -99,6 +103,9 @@ func TestCopiesAreFound(t *testing.T) {
 				if err == nil || !strings.Contains(err.Error(), c.want) {
 					n.Errorf("got %v from Change, want a copy at %s", err, c.want)
 				}
+				n.open(c.given).PeekNodes(n.Context()) // This is what nodes set prints when it refuses.
+
+				time.Sleep(redlock.DefaultMaxTTL) // The request queues must not write in the background either.
 				if after := n.dump(c.untouched); after != before {
 					n.Errorf("the other servers have changed from\n%s\nto\n%s", before, after)
 				}

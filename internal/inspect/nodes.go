@@ -34,16 +34,6 @@ type StoredAddrs struct {
 // Nodes returns the configuration stored on the nodes.
 func (d *Deployment) Nodes(ctx context.Context) Listed {
 	m, all := d.group.Check(ctx)
-	return d.listNodes(ctx, m, all)
-}
-
-// PeekNodes is like [Deployment.Nodes], but does not set up or restore any node; see [members.Group.Peek].
-func (d *Deployment) PeekNodes(ctx context.Context) Listed {
-	m, all := d.group.Peek(ctx)
-	return d.listNodes(ctx, m, all)
-}
-
-func (d *Deployment) listNodes(ctx context.Context, m *members.Members, all []members.Health) Listed {
 	all = d.findSwaps(m, all).nodes
 	l := Listed{
 		Status:     d.probedStatus(ctx, m, all),
@@ -71,6 +61,13 @@ func (d *Deployment) listNodes(ctx context.Context, m *members.Members, all []me
 		l.NextReplicas = &least
 	}
 	return l
+}
+
+// PeekNodes is like [Deployment.Nodes], but does not set up or restore any node. d is read-only from then on; see
+// [members.Group.MakeReadOnly].
+func (d *Deployment) PeekNodes(ctx context.Context) Listed {
+	d.group.MakeReadOnly()
+	return d.Nodes(ctx)
 }
 
 // names maps member IDs to the addresses that this client uses. Messages use these, because a

@@ -1,6 +1,8 @@
 package main
 
 import (
+	"context"
+	"io"
 	"strings"
 	"testing"
 	"time"
@@ -38,19 +40,46 @@ func TestInitWithAnotherMaxTTL(t *testing.T) {
 // name the copy, and don't let it take the node's place.
 func TestCommandsOnAClone(t *testing.T) {
 	inWorld(t, func(w *world) {
-		w.must("doctor")
-		for _, key := range []string{schema.MetaKey, schema.NodesKey, schema.ServersKey} {
-			value, err := w.nodes[0].Get(key)
-			testutil.Must(w, err)
-			testutil.Must(w, w.nodes[3].Set(key, value))
-		}
-		w.nodes[0].Restart(true)
-		w.run("doctor")
-		time.Sleep(time.Minute)
+		w.cloneAndReplace()
 
-		const copied = "d:6379 and a:6379 are different servers"
 		w.expect(w.run("doctor", "-a", "d"), exitFail, copied)
 		w.expect(w.run("nodes", "set", "-a", "d", "--deployment", "staging", "--json"), exitFail, `"complete":false,"error":"`+copied)
+		w.expect(w.run("nodes"), exitPass, "3 of 3 nodes grant locks", `deployment ""`)
+	})
+}
+
+const copied = "d:6379 and a:6379 are different servers"
+
+// cloneAndReplace starts server d from the data of node a, and then replaces a with an empty server.
+func (w *world) cloneAndReplace() {
+	w.must("doctor")
+	for _, key := range []string{schema.MetaKey, schema.NodesKey, schema.ServersKey} {
+		value, err := w.nodes[0].Get(key)
+		testutil.Must(w, err)
+		testutil.Must(w, w.nodes[3].Set(key, value))
+	}
+
+	w.nodes[0].Restart(true)
+	w.run("doctor")
+	time.Sleep(time.Minute)
+}
+
+// An interrupt does not let the copy take the node's place either, even if the search has not found it yet.
+func TestInterruptedCommandsOnAClone(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.cloneAndReplace()
+		for _, n := range w.nodes {
+			n.Slow(time.Millisecond, 0)
+		}
+
+		for _, command := range []string{"doctor -a d", "nodes set -a d --deployment staging"} {
+			for after := time.Duration(0); after < 50*time.Millisecond && !w.Failed(); after += 3 * time.Millisecond {
+				ctx, cancel := context.WithTimeout(w.ctx, after)
+				w.expect(w.runTo(ctx, io.Discard, strings.Fields(command)...), exitFail)
+				cancel()
+				w.expect(w.run("doctor", "-a", "d"), exitFail, copied)
+			}
+		}
 		w.expect(w.run("nodes"), exitPass, "3 of 3 nodes grant locks", `deployment ""`)
 	})
 }

@@ -1,6 +1,7 @@
 package inspect
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -30,9 +31,19 @@ func (d *Deployment) checkCopies(ctx context.Context, all []endpoint) (found fin
 	return found
 }
 
-// RefuseCopies returns an error if a node has a running copy. A change that is meant for a clone would then reach
-// the original's nodes. It writes nothing.
+// RefuseCopies returns an error if a node has a running copy, or if ctx is done before that has been ruled out. A
+// change that is meant for a clone would then reach the original's nodes. It writes nothing, and after an error, d is
+// read-only; see [members.Group.MakeReadOnly].
 func (d *Deployment) RefuseCopies(ctx context.Context) error {
+	err := cmp.Or(d.copyError(ctx), context.Cause(ctx))
+	if err != nil {
+		d.group.MakeReadOnly()
+	}
+	return err
+}
+
+// copyError returns an error if it finds a running copy of a node.
+func (d *Deployment) copyError(ctx context.Context) error {
 	if copies := d.findCopies(ctx, d.readAddresses(ctx)); len(copies) > 0 {
 		return fmt.Errorf("%v: %v", copies[0], advice.SeparateCopy)
 	}

@@ -99,11 +99,12 @@ func TestCopiesAreFound(t *testing.T) {
 				if !slices.ContainsFunc(found, func(f Finding) bool { return f.Check == "copy" && strings.HasPrefix(f.Text, c.want) }) {
 					n.Errorf("got %+v, want a copy at %s", found, c.want)
 				}
-				err := n.open(c.given).Change(n.Context(), nil, schema.Settings{Deployment: "staging"}, func(Step) {})
+				d := n.open(c.given)
+				err := d.Change(n.Context(), nil, schema.Settings{Deployment: "staging"}, func(Step) {})
 				if err == nil || !strings.Contains(err.Error(), c.want) {
 					n.Errorf("got %v from Change, want a copy at %s", err, c.want)
 				}
-				n.open(c.given).PeekNodes(n.Context()) // This is what nodes set prints when it refuses.
+				d.Nodes(n.Context()) // This is what nodes set prints when it refuses.
 
 				time.Sleep(redlock.DefaultMaxTTL) // The request queues must not write in the background either.
 				if after := n.dump(c.untouched); after != before {
@@ -112,6 +113,19 @@ func TestCopiesAreFound(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Beside a copy, doctor does not restore an empty node, but it must not blame that on a node that is down.
+func TestEmptyNodeBesideACopy(t *testing.T) {
+	onNetwork(t, "abc", "x", func(n *network) {
+		n.clone("a", "x")
+		n.servers['b'].Restart(true)
+		for _, node := range n.open("x").Diagnose(n.Context()).Nodes {
+			if isEmpty := node.Addr == "b:6379"; node.isNew != isEmpty || strings.Contains(node.Error, "start any that are down") {
+				n.Errorf("got %+v", node)
+			}
+		}
+	})
 }
 
 // Doctor finds no problem, whatever else a second address of node a leads to.

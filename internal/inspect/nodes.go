@@ -63,13 +63,6 @@ func (d *Deployment) Nodes(ctx context.Context) Listed {
 	return l
 }
 
-// PeekNodes is like [Deployment.Nodes], but does not set up or restore any node. d is read-only from then on; see
-// [members.Group.MakeReadOnly].
-func (d *Deployment) PeekNodes(ctx context.Context) Listed {
-	d.group.MakeReadOnly()
-	return d.Nodes(ctx)
-}
-
 // names maps member IDs to the addresses that this client uses. Messages use these, because a
 // configuration also contains other clients' addresses, which the operator may not recognize.
 type names map[string]string

@@ -267,6 +267,7 @@ func shardingProxy(t *testing.T) site {
 
 // Behind a sharding proxy, a key has one holder in either mode. Plain mode also renews, releases and shows it.
 func TestShardingProxy(t *testing.T) {
+	defer testutil.ClearPools() // The calls of Status wait for one connection.
 	for _, mode := range []redlock.Mode{redlock.Plain, redlock.Fenced} {
 		synctest.Test(t, func(t *testing.T) {
 			proxy, cfg := shardingProxy(t), redlock.Config{Mode: mode, Logger: silent}

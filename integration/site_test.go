@@ -118,8 +118,7 @@ func (s *site) setUp(count int) {
 	s.t.Helper()
 	s.nodes = s.machines[:count]
 	startEmpty(s.nodes...)
-	commands := blocks(read(s.t, mastersPage), "sh")
-	s.exits(0, strings.Join(commands, ""), fiveNodes, addresses(s.nodes),
+	s.exits(0, firstBlock(s.t, mastersPage, "sh"), fiveNodes, addresses(s.nodes),
 		"redlock init", "redlock init --max-ttl "+s.maxTTL.String()) // Short restart waits keep the tests quick.
 }
 

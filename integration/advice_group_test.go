@@ -220,16 +220,7 @@ var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 	},
 	{
 		name: "Sentinels that wait long", says: says(advice.DetectSooner),
-		provoke: func(s *site) {
-			for _, m := range s.sentinels() {
-				m.must("SENTINEL", "SET", "main", "down-after-milliseconds", 30000)
-			}
-		},
-		follow: func(s *site, text string) {
-			for _, m := range s.sentinels() {
-				s.exits(0, "admin "+m.cli()+" "+s.quote(text, `SENTINEL SET NAME [\w-]+ \d+`), "NAME", "main")
-			}
-		},
+		provoke: slowDownSentinels, follow: speedUpSentinels,
 	},
 	{
 		name: "a delayed full sync", says: says(advice.SyncAtOnce), procedure: reconfigure,
@@ -350,6 +341,30 @@ var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 		},
 	},
 	{
+		name: "a Sentinel is down", says: says(advice.StartSentinel),
+		provoke: func(s *site) { crash(s.sentinels()[2]) },
+		follow:  func(s *site, _ string) { boot(s.sentinels()[2]) },
+	},
+	{
+		name: "a replica is down in Plain mode", says: says(advice.StartReplica),
+		setUp:   inPlainMode(sentinelGroup),
+		provoke: func(s *site) { crash(s.servers()[2]) },
+		follow:  func(s *site, _ string) { boot(s.servers()[2]) },
+	},
+	{
+		name: "a replica was removed in Plain mode", says: says(advice.StartReplica),
+		setUp:   inPlainMode(sentinelGroup),
+		provoke: func(s *site) { crash(s.servers()[2]) },
+		follow: func(s *site, text string) {
+			s.grouped = without(s.grouped, s.servers()[2:])
+			resetSentinels(s, text)
+		},
+	},
+	{
+		name: "Sentinels that wait long in Plain mode", says: says(advice.DetectSooner),
+		setUp: inPlainMode(sentinelGroup), provoke: slowDownSentinels, follow: speedUpSentinels,
+	},
+	{
 		name: "a Sentinel was removed", reports: "if they were removed permanently",
 		provoke: func(s *site) {
 			spare := s.addSentinel()
@@ -376,6 +391,19 @@ var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 		},
 	},
 })
+
+func slowDownSentinels(s *site) {
+	for _, m := range s.sentinels() {
+		m.must("SENTINEL", "SET", "main", "down-after-milliseconds", 30000)
+	}
+}
+
+// speedUpSentinels runs the advice's SENTINEL SET on each Sentinel.
+func speedUpSentinels(s *site, text string) {
+	for _, m := range s.sentinels() {
+		s.exits(0, "admin "+m.cli()+" "+s.quote(text, `SENTINEL SET NAME [\w-]+ \d+`), "NAME", "main")
+	}
+}
 
 // addSentinel starts another Sentinel in a fourth zone.
 func (s *site) addSentinel() *machine {

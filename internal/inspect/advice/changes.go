@@ -118,7 +118,10 @@ var (
 
 // Advice about a Sentinel group.
 var (
-	PromoteAgain = change("wait a minute for the failover to finish; if this persists" + thenSee("If the failover is killed"))
+	PromoteAgain  = change("wait a minute for the failover to finish; if this persists" + thenSee("If the failover is killed"))
+	StartSentinel = change("start that Sentinel, or check the network if it is running; do not restart any server until it responds")
+	// StartReplica takes the group's name.
+	StartReplica = change("start that replica; if it was removed permanently, run SENTINEL RESET %v on each Sentinel, 30s apart")
 	// DetectSooner takes a TTL, and a number of milliseconds.
 	DetectSooner = change("unless all your TTLs are at least %v, or your network is unreliable, run SENTINEL SET NAME down-after-milliseconds %v on each Sentinel")
 	CopyUser     = change("copy the master's rules for this user with ACL SETUSER, and update redis.conf" + see(reconfigure))

@@ -1,0 +1,235 @@
+package inspect
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/inspect/advice"
+	"github.com/quorumlock/quorumlock/internal/inspect/sentinel"
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/node/connection"
+	"github.com/quorumlock/quorumlock/internal/parallel"
+)
+
+// This file checks certificates. Every server and Sentinel loads its own, so the master's says nothing about
+// the others'. Clients need those to find the master, and after a failover.
+
+// renewBefore is how long before its expiry a certificate should have been renewed. Automated tools
+// renew certificates a month in advance.
+const renewBefore = 21 * 24 * time.Hour
+
+const expiryWhy = "clients cannot connect once it has expired"
+
+// checkTLS reports a node whose certificate is not verified, and warns if it or the client's is about to expire.
+func (found *findings) checkTLS(ctx context.Context, n *node.Node) {
+	secure := n.Client().Options().TLSConfig
+	if secure == nil {
+		return
+	}
+	if secure.InsecureSkipVerify {
+		found.add("tls", Warning, "the node's certificate is not verified", "an attacker between the client and the node could grant the same lock twice", advice.Verify)
+	}
+
+	if expiry := expiryText(n.Certificates(ctx)); expiry != "" {
+		found.add("certificate", Warning, "the node's certificate "+expiry, expiryWhy, advice.RenewCertificate)
+	}
+	for _, own := range secure.Certificates {
+		if expiry := expiryText([]*x509.Certificate{own.Leaf}); expiry != "" {
+			found.add("certificate", Warning, "the client's certificate "+expiry, expiryWhy, advice.RenewCertificate)
+		}
+	}
+}
+
+// expiryText says when a chain expires if that is soon or has already happened, and otherwise returns "".
+func expiryText(chain []*x509.Certificate) string {
+	for _, c := range chain {
+		switch {
+		case c == nil:
+		case time.Now().After(c.NotAfter):
+			return "expired on " + c.NotAfter.Format(time.DateOnly)
+		case time.Until(c.NotAfter) < renewBefore:
+			return "expires on " + c.NotAfter.Format(time.DateOnly)
+		}
+	}
+	return ""
+}
+
+// peer is a server or a Sentinel that is not a node's current master.
+type peer struct {
+	node string // the address of the node that it belongs to, or "" in a cluster
+	role string // "replica", "Sentinel" or "server"
+	addr string
+	// isDialed reports that clients may connect to this very address. They reach other peers under a name that
+	// doctor does not know, if at all, so a certificate that is not valid for addr is no fault.
+	isDialed bool
+	options  *redis.Options
+}
+
+// checkPeerCertificates reads the certificates of the nodes' replicas and Sentinels, and of a cluster's other servers.
+func (d *Deployment) checkPeerCertificates(ctx context.Context, nodes []Node, surveys []groupSurvey) []Finding {
+	var peers []peer
+	for _, p := range slices.Concat(parallel.Map(nodes, func(n Node) []peer { return d.peersOf(ctx, n, surveys) })...) {
+		isMaster := slices.ContainsFunc(nodes, func(n Node) bool { return n.Master == p.addr })
+		isListed := slices.ContainsFunc(peers, func(other peer) bool { return other.addr == p.addr })
+		if !isMaster && !isListed {
+			peers = append(peers, p)
+		}
+	}
+
+	return slices.Concat(parallel.Map(peers, func(p peer) []Finding {
+		chain, rejected := d.readCertificates(ctx, p.options)
+		return p.check(chain, rejected)
+	})...)
+}
+
+// peersOf returns the peers of a node that uses TLS. The result may contain duplicates and masters.
+func (d *Deployment) peersOf(ctx context.Context, n Node, surveys []groupSurvey) (peers []peer) {
+	if n.at.Client().Options().TLSConfig == nil {
+		return nil
+	}
+
+	given := d.givenAddr(n)
+	add := func(p peer, addrs ...string) {
+		for _, addr := range addrs {
+			if options, err := access.ServerOf(given, "tcp", addr); err == nil {
+				p.addr = addr
+				p.options = options
+				peers = append(peers, p)
+			}
+		}
+	}
+
+	switch {
+	case access.BySentinel(n.Addr):
+		for _, g := range surveys {
+			if n.Addr == access.SentinelName(g.group.Name) {
+				add(peer{node: n.Addr, role: "Sentinel", isDialed: true}, g.sentinelAddrs()...)
+				add(peer{node: n.Addr, role: "server", isDialed: true}, g.serverAddrs()...)
+			}
+		}
+	case access.IsTag(n.Addr):
+		for _, seed := range access.ClusterServersAt(given) {
+			add(peer{role: "server", isDialed: true}, seed.Addr)
+		}
+		if !n.isSilent {
+			add(peer{role: "server", isDialed: true}, slotServers(ctx, n.at.Client())...)
+			add(peer{role: "server"}, slices.Concat(n.replicaAddrs(ctx), clusterMembers(ctx, n.at.Client()))...)
+		}
+	case !n.isSilent:
+		add(peer{node: n.Addr, role: "replica"}, n.replicaAddrs(ctx)...)
+	}
+	return peers
+}
+
+// givenAddr returns the given address whose settings apply to a node, or "" if the addresses are unknown. Like a
+// client, it uses the first for a node that is known only from the list that the others store.
+func (d *Deployment) givenAddr(n Node) (first string) {
+	for _, addr := range d.addrs {
+		options, _ := access.Options([]string{addr}, nil) // Open has validated the address.
+		if slices.ContainsFunc(options, func(o *redis.Options) bool { return connection.Addr(o) == n.Addr }) {
+			return addr
+		}
+		first = cmp.Or(first, addr)
+	}
+	return first
+}
+
+// sentinelAddrs returns the addresses of the group's Sentinels. It includes those that have not responded, because
+// their certificates may be the reason.
+func (g groupSurvey) sentinelAddrs() (addrs []string) {
+	for _, v := range slices.Concat(g.Views, g.Silent) {
+		addrs = append(addrs, v.Addr)
+	}
+	return addrs
+}
+
+func (g groupSurvey) serverAddrs() (addrs []string) {
+	for _, s := range g.Servers {
+		addrs = append(addrs, s.Addr)
+	}
+	return addrs
+}
+
+// replicaAddrs returns the addresses of the replicas that are connected to the node's master.
+func (n Node) replicaAddrs(ctx context.Context) (addrs []string) {
+	for _, replica := range sentinel.ParseInfo(n.at.Client().Info(ctx, "replication").Val()).Replicas() {
+		addrs = append(addrs, replica["addr"])
+	}
+	return addrs
+}
+
+// slotServers returns the addresses that a cluster announces to its clients. They omit masters without slots, and
+// replicas that have only just joined.
+func slotServers(ctx context.Context, client *redis.Client) (addrs []string) {
+	//lint:ignore SA1019 Clients are allowed to run only this command, and Redis 6.2 has no replacement.
+	for _, slots := range client.ClusterSlots(ctx).Val() {
+		for _, server := range slots.Nodes {
+			addrs = append(addrs, server.Addr)
+		}
+	}
+	return slices.DeleteFunc(addrs, lacksHost)
+}
+
+// clusterMembers returns the addresses of all servers of a cluster, if the Redis user may list them.
+func clusterMembers(ctx context.Context, client *redis.Client) (addrs []string) {
+	for line := range strings.Lines(client.ClusterNodes(ctx).Val()) { // ID IP:PORT@BUS-PORT ...
+		_, rest, _ := strings.Cut(line, " ")
+		addr, _, _ := strings.Cut(rest, "@")
+		addrs = append(addrs, addr)
+	}
+	return slices.DeleteFunc(addrs, lacksHost)
+}
+
+// lacksHost reports whether a cluster has announced a server without knowing its host.
+func lacksHost(addr string) bool {
+	host, _, _ := net.SplitHostPort(addr)
+	return host == "" || host == "?"
+}
+
+// readCertificates returns the chain that a server presents, and the reason if this client rejects it. It sends no
+// command. A server that is unreachable has no chain, and other checks report it.
+func (d *Deployment) readCertificates(ctx context.Context, o *redis.Options) (chain []*x509.Certificate, rejected error) {
+	ctx, cancel := context.WithTimeout(ctx, connection.OpeningTrips*d.cfg.Timeout)
+	defer cancel()
+
+	opened, err := connection.Dialer(o, d.cfg.Timeout)(ctx, o.Network, o.Addr)
+	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
+		return invalid.UnverifiedCertificates, invalid.Err
+	} else if err != nil {
+		return nil, nil
+	}
+	defer opened.Close()
+
+	if secure, ok := opened.(*tls.Conn); ok {
+		chain = secure.ConnectionState().PeerCertificates
+	}
+	return chain, nil
+}
+
+// check warns if the peer's chain is about to expire, or if clients reject it.
+func (p peer) check(chain []*x509.Certificate, rejected error) []Finding {
+	var found findings
+	subject := fmt.Sprintf("the certificate of the %s at %s", p.role, p.addr)
+	if expiry := expiryText(chain); expiry != "" {
+		found.add("certificate", Warning, subject+" "+expiry, expiryWhy, advice.RenewCertificate)
+	} else if rejected != nil && p.isDialed {
+		found.add("certificate", Warning, fmt.Sprintf("%s is not valid for this client: %v", subject, rejected),
+			"clients cannot connect to it, although they may have to after a failure", advice.RenewCertificate)
+	}
+
+	for i := range found {
+		found[i].Node = p.node
+	}
+	return found
+}

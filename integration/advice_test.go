@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"regexp"
 	"slices"
@@ -13,7 +12,6 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
-	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
@@ -129,14 +127,8 @@ var formatVerb = regexp.MustCompile(`%(\\\[\d\\\])?v`) // as quoted by regexp.Qu
 
 // find runs doctor, and returns the text and the advice of the row's finding.
 func (row adviceRow) find(s *site) (string, error) {
-	output, _ := s.try("redlock doctor --json 2>/dev/null")
-	var diagnosis struct{ Findings []inspect.Finding }
-	if err := json.Unmarshal([]byte(output), &diagnosis); err != nil || diagnosis.Findings == nil {
-		output, _ = s.try("redlock doctor")
-		s.t.Fatalf("doctor has no findings: %v\n%s", err, output)
-	}
-
-	for _, f := range diagnosis.Findings {
+	found := s.findings("")
+	for _, f := range found {
 		text := f.Text + ": " + f.Do
 		isMissing := func(do advice.Do) bool {
 			return !regexp.MustCompile(formatVerb.ReplaceAllString(regexp.QuoteMeta(do.String()), ".+")).MatchString(text)
@@ -145,7 +137,7 @@ func (row adviceRow) find(s *site) (string, error) {
 			return text, nil
 		}
 	}
-	return "", fmt.Errorf("doctor says %+v", diagnosis.Findings)
+	return "", fmt.Errorf("doctor says %+v", found)
 }
 
 // quote returns the first part of the advice that matches pattern, so that a row types what it was told.

@@ -37,8 +37,8 @@ func (found *findings) checkTLS(ctx context.Context, n *node.Node) {
 	if secure == nil {
 		return
 	}
-	if secure.InsecureSkipVerify {
-		found.add("tls", Warning, "the node's certificate is not verified", "an attacker between the client and the node could grant the same lock twice", advice.Verify)
+	if secure.InsecureSkipVerify { // The operator has asked for this, and some providers leave no choice.
+		found.add("tls", Note, "the node's certificate is not verified", "an attacker between the client and the node could grant the same lock twice", advice.Verify)
 	}
 
 	if expiry := expiryText(n.Certificates(ctx)); expiry != "" {

@@ -1,0 +1,194 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
+	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file tests clients whose addresses name different databases. In-memory nodes run scripts only in database 0.
+
+// databaseSite is three servers, and a way to reach each of their databases.
+type databaseSite struct {
+	*testing.T
+	bed  *testbed.Bed
+	urls []string // by node; DB stands for the database
+}
+
+// inDatabaseSites runs test on independent masters, on Sentinel groups, and with TLS and the manual's user.
+func inDatabaseSites(t *testing.T, test func(databaseSite)) {
+	skipIfShort(t)
+	t.Parallel()
+	for name, urlOf := range map[string]func(*testing.T, *testbed.Node, string) string{
+		"masters":  func(_ *testing.T, _ *testbed.Node, addr string) string { return "redis://" + addr + "/DB" },
+		"Sentinel": behindSentinel,
+		"TLS":      withTLSAndUser,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := databaseSite{T: t, bed: start(t, testbed.Spec{Nodes: 3})}
+			for i, n := range s.bed.Nodes() {
+				s.urls = append(s.urls, urlOf(t, n, s.bed.Addrs()[i]))
+			}
+			test(s)
+		})
+	}
+}
+
+func behindSentinel(t *testing.T, _ *testbed.Node, addr string) string {
+	host, port, _ := strings.Cut(addr, ":")
+	own := testutil.FreePort(t)
+	file := filepath.Join(t.TempDir(), "sentinel.conf")
+	write(t, file, fmt.Sprintf("bind 127.0.0.1\nport %s\nsentinel monitor group%s %s %[2]s 1\n", own, port, host))
+
+	sentinel := exec.Command("redis-server", file, "--sentinel")
+	testutil.Must(t, sentinel.Start())
+	t.Cleanup(func() {
+		_ = sentinel.Process.Kill()
+		_ = sentinel.Wait()
+	})
+
+	client := testutil.Client(t, &redis.Options{Addr: "127.0.0.1:" + own, MaxRetries: -1, DialerRetries: 1})
+	testutil.Until(t, "the Sentinel", func() bool { return client.Ping(t.Context()).Err() == nil })
+	return fmt.Sprintf("redis://127.0.0.1:%s/DB?master_name=group%s", own, port)
+}
+
+func withTLSAndUser(t *testing.T, n *testbed.Node, _ string) string {
+	dir, port := t.TempDir(), testutil.FreePort(t)
+	signer := newAuthority(t)
+	signer.issue(t, dir+"/node")
+	trust(t, dir+"/ca.crt", signer)
+	for _, setting := range [][2]string{
+		{"tls-auth-clients", "no"}, {"tls-cert-file", dir + "/node.crt"}, {"tls-key-file", dir + "/node.key"}, {"tls-port", port},
+	} {
+		ask(t, n, "CONFIG", "SET", setting[0], setting[1])
+	}
+
+	addUser(t, n, "")
+	return "rediss://locks:secret@localhost:" + port + "/DB?tls_ca=" + dir + "/ca.crt"
+}
+
+// addUser creates a user with the rules that the manual lists, followed by more.
+func addUser(t *testing.T, n *testbed.Node, more string) {
+	command := []any{"ACL", "SETUSER", "locks", "on", ">secret", "~orders/*"}
+	for rule := range strings.FieldsSeq(nodeerr.ACL + " " + more) {
+		command = append(command, rule)
+	}
+	ask(t, n, command...)
+}
+
+// addrs returns the addresses of the given database on each node.
+func (s databaseSite) addrs(databases ...int) (addrs []string) {
+	for i, number := range databases {
+		addrs = append(addrs, strings.Replace(s.urls[i], "/DB", fmt.Sprint("/", number), 1))
+	}
+	return addrs
+}
+
+func (s databaseSite) database(node, number int) *redis.Client {
+	return testutil.Client(s, &redis.Options{Addr: s.bed.Addrs()[node], DB: number})
+}
+
+func (s databaseSite) awaitAllGranting(l *redlock.Locker) {
+	s.Helper()
+	testutil.Until(s, "all nodes to grant locks", func() bool {
+		health, _ := l.Check(s.Context())
+		return health.Granting() == len(s.urls)
+	})
+}
+
+// wantRefusal checks that a client with a mistyped list gets no lock, and learns the right database.
+func (s databaseSite) wantRefusal(l *redlock.Locker, right int) {
+	s.Helper()
+	ctx, cancel := context.WithTimeout(s.Context(), 3*schema.RestartWait(brief.MaxTTL))
+	defer cancel()
+
+	_, _ = l.Check(ctx)
+	_, err := l.Lock(ctx, "orders/1")
+	wantErr(s.T, err, redlock.ErrNoQuorum, fmt.Sprint("is in database ", right))
+	if l.Init(s.Context()) == nil {
+		s.Error("Init has accepted the list")
+	}
+}
+
+// A client that names the database for only one node neither gets a ticket's key, nor disturbs the other clients.
+func TestMistypedDatabases(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		right := ready(s, s.addrs(2, 2, 2), brief)
+		_, err := lock(s.T, right, "orders/1").DetachFor(s.Context(), time.Hour)
+		testutil.Must(s, err)
+
+		for _, databases := range [][]int{{0, 0, 2}, {2, 0, 0}, {1, 2, 99}} {
+			s.wantRefusal(dial(s, s.addrs(databases...), brief), 2)
+		}
+
+		if health, err := right.Check(s.Context()); health.Granting() != 3 {
+			s.Errorf("the right client got %+v and %v", health, err)
+		}
+		if _, err := right.TryLock(s.Context(), "orders/1"); !errors.Is(err, redlock.ErrHeld) {
+			s.Errorf("the right client got %v, want the key to be held", err)
+		}
+	})
+}
+
+// While a server is empty, nothing shows which database is right, so a mistyped client begins a takeover there. It
+// must not finish that takeover once the node is back in its own database.
+func TestMistypedDatabasesAcrossRestarts(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		right := ready(s, s.addrs(2, 2, 2), brief)
+		testutil.Must(s, right.Close()) // It would restore each node before the mistyped client sees it empty.
+
+		for node := range 2 {
+			testutil.Must(s, s.database(node, 2).FlushDB(s.Context()).Err())
+			mistyped := dial(s, s.addrs(0, 0, 2), brief)
+			_, _ = mistyped.Check(s.Context())
+			testutil.Must(s, mistyped.Close())
+
+			right = dial(s, s.addrs(2, 2, 2), brief)
+			s.awaitAllGranting(right)
+			testutil.Must(s, right.Close())
+		}
+		s.wantRefusal(dial(s, s.addrs(0, 0, 2), brief), 2)
+	})
+}
+
+// A deployment that does use several databases recovers from data loss, even beside another one.
+func TestMixedDatabasesRecover(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		l := ready(s, s.addrs(0, 0, 2), brief)
+		ready(s, s.addrs(2, 2, 0), brief)
+
+		testutil.Must(s, s.database(0, 0).FlushDB(s.Context()).Err())
+		testutil.Must(s, s.database(2, 2).FlushDB(s.Context()).Err())
+		s.awaitAllGranting(l)
+		unlock(s.T, lock(s.T, l, "orders/1"))
+	})
+}
+
+// It also recovers if a server lacks the other nodes' database, or does not let the user select it.
+func TestMixedDatabasesThatCannotBeRead(t *testing.T) {
+	skipIfShort(t)
+	t.Parallel()
+	small := start(t, testbed.Spec{Nodes: 1, Args: []string{"--databases", "1"}})
+	others := start(t, testbed.Spec{Nodes: 2})
+	addUser(t, others.Nodes()[0], "-select")
+	addrs := []string{small.Addrs()[0], "redis://locks:secret@" + others.Addrs()[0], "redis://" + others.Addrs()[1] + "/2"}
+	l := ready(t, addrs, brief)
+
+	ask(t, small.Nodes()[0], "FLUSHALL")
+	ask(t, others.Nodes()[0], "FLUSHALL")
+	databaseSite{T: t, urls: addrs}.awaitAllGranting(l)
+}

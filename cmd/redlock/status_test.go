@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -357,13 +355,12 @@ func TestReadyOnACloneCopiesNoLimit(t *testing.T) {
 	}, "-a", production)
 }
 
-// A long scan passes a ticket that it cannot copy to a node that is not in --addr. Later checks must not forget that.
-func TestReadyRemembersAnUnrepairedKey(t *testing.T) {
+// A ticket cannot be copied to a node that is not in --addr, and every check says so.
+func TestReadyWarnsOfAnUnrepairedKey(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.must("lock", "--for", "24h", "deploy")
 		testutil.Replicate(w, w.nodes[0], 1)
 		w.wipe(w.nodes[2])
-		w.pretendLongScan(1)
 
 		for range 3 {
 			if got := w.run("status", "-a", "a,b", "--ready", "replica", "--json"); !strings.Contains(got.stdout, "may still be missing") {
@@ -393,44 +390,31 @@ func TestReadyWithoutPermissionToScan(t *testing.T) {
 	})
 }
 
-// Beside many other keys, --ready scans once per restart, even if every probe is killed after a second.
-func TestReadyIsCheapBesideOtherKeys(t *testing.T) {
+// Beside many other keys, --ready scans each node once, and only if a restart may have made that necessary.
+func TestReadyScansLargeNodesOnce(t *testing.T) {
 	inWorld(t, func(w *world) {
 		pages := w.pretendOtherKeys(true)
-		w.must("lock", "--for", "24h", "deploy")
-		w.must("status", "--ready", "a")
-		if count := pages.Load(); count != 0 {
-			w.Errorf("scanned %d pages before any restart", count)
-		}
-
-		for range 2 {
-			w.wipe(w.nodes[0])
-			for _, n := range w.nodes {
-				n.Slow(4*time.Millisecond, 0)
-			}
-			probes := 1
-			for !w.passesWithin(time.Second, "status", "--ready", "a") {
-				if probes++; probes > otherPages/50 {
-					w.Fatal("the probes make no progress")
-				}
-			}
-			if _, err := w.nodes[0].Get("deploy"); err != nil || probes == 1 {
-				w.Errorf("after %d probes, reading the ticket returned %v", probes, err)
-			}
-
+		wantScans := func(want int64, code int, args ...string) {
+			w.Helper()
 			pages.Store(0)
-			w.must("status", "--ready", "a")
-			if count := pages.Load(); count != 0 {
-				w.Errorf("scanned %d pages after the repair", count)
+			w.expect(w.run(append([]string{"status"}, args...)...), code)
+			if got := pages.Load(); got != want*otherPages {
+				w.Errorf("%q scanned %d pages, want %d", args, got, want*otherPages)
 			}
 		}
 
-		if files, _ := filepath.Glob(filepath.Join(os.TempDir(), "redlock-ready-*")); len(files) != 1 {
-			w.Errorf("the checks have left %q", files)
+		w.must("lock", "--for", "24h", "deploy")
+		wantScans(0, exitPass, "--ready", "a")
+
+		w.wipe(w.nodes[0])
+		wantScans(3, exitPass, "--ready", "a")
+		if !w.nodes[0].Exists("deploy") {
+			w.Error("a still lacks the ticket")
 		}
 
-		w.Setenv("TMPDIR", filepath.Join(w.TempDir(), "missing"))
-		w.expect(w.run("status", "--ready", "a"), exitPass, "every check scans all keys")
+		testutil.Replicate(w, w.nodes[0], 1)
+		wantScans(0, exitFail, "--ready", "no-such-replica")
+		wantScans(0, exitFail, "--can-stop", "no-such-replica")
 	})
 }
 
@@ -463,29 +447,17 @@ func (w *world) wipe(n *memory.Node) {
 	time.Sleep(time.Hour)
 }
 
-func (w *world) passesWithin(timeout time.Duration, args ...string) bool {
-	ctx, cancel := context.WithTimeout(w.ctx, timeout)
-	defer cancel()
-	return w.runTo(ctx, io.Discard, args...).code == exitPass
-}
-
 // otherPages is the number of pages that pretendOtherKeys adds to a scan.
 const otherPages = 300
 
-// pretendOtherKeys puts the key "deploy" on the last page of a long scan if isLarge is set. It returns the number
-// of pages that have been scanned.
+// pretendOtherKeys makes each node report a million keys if isLarge is set, and return the key "deploy" only on the
+// last page of a scan. It returns the number of pages that have been scanned.
 func (w *world) pretendOtherKeys(isLarge bool) *atomic.Int64 {
-	if !isLarge {
-		return new(atomic.Int64)
-	}
-	return w.pretendLongScan(otherPages)
-}
-
-// pretendLongScan makes each node report a million keys, and return the key "deploy" only on the given page,
-// counted from 1. It returns the number of pages that have been scanned.
-func (w *world) pretendLongScan(deployPage int) *atomic.Int64 {
 	pages := new(atomic.Int64)
-	w.Setenv("TMPDIR", w.TempDir())
+	if !isLarge {
+		return pages
+	}
+
 	for _, n := range w.nodes {
 		n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
 			switch cmd {
@@ -495,7 +467,7 @@ func (w *world) pretendLongScan(deployPage int) *atomic.Int64 {
 				pages.Add(1)
 				cursor, _ := strconv.Atoi(args[0])
 				var keys []string
-				if cursor+1 == deployPage {
+				if cursor+1 == otherPages {
 					keys = []string{"deploy"}
 				}
 				c.WriteLen(2)

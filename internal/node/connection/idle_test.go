@@ -11,6 +11,7 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
+	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 )
 
@@ -75,6 +76,40 @@ func TestWatchedConn(t *testing.T) {
 				synctest.Wait()
 				if !watched.isUnusable() {
 					t.Error("the close was not noticed")
+				}
+			})
+		})
+	}
+}
+
+// After the server has closed an idle connection, a command or a pipeline is sent once, on a new connection.
+func TestClosedIdleConnectionIsReplaced(t *testing.T) {
+	for name, increment := range map[string]func(context.Context, *redis.Client) *redis.IntCmd{
+		"command": func(ctx context.Context, c *redis.Client) *redis.IntCmd { return c.Incr(ctx, "count") },
+		"pipeline": func(ctx context.Context, c *redis.Client) *redis.IntCmd {
+			pipe := c.Pipeline()
+			cmd := pipe.Incr(ctx, "count")
+			_, _ = pipe.Exec(ctx) // cmd has the same error.
+			return cmd
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				server := memory.New("node:6379")
+				defer server.Close()
+				dial := func(ctx context.Context, network, addr string) (net.Conn, error) {
+					c, err := server.Connect(ctx, network, addr)
+					return &timeoutCounter{Conn: c}, err // It hides the socket from go-redis.
+				}
+				client := NewClient(t.Context(), &redis.Options{Addr: server.Name, Dialer: dial}, time.Second)
+				defer client.Close()
+
+				for want := int64(1); want <= 2; want++ {
+					if got, err := increment(t.Context(), client).Result(); got != want || err != nil {
+						t.Errorf("got %d, %v, want %d", got, err, want)
+					}
+					server.Reset()
+					synctest.Wait()
 				}
 			})
 		})

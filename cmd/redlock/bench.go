@@ -133,8 +133,8 @@ func (f *benchFlags) completeLoad(given func(flag string) bool) error {
 			return err
 		}
 	}
-	if cfg.Workers < 1 || cfg.Processes < 1 {
-		return errors.New("--workers and --processes must be at least 1")
+	if err := f.checkWorkers(); err != nil {
+		return err
 	}
 	if !(cfg.Rate >= 0 && cfg.Rate <= 1e9) {
 		return errors.New("--rate must be a number from 0 to 1e9")
@@ -142,6 +142,26 @@ func (f *benchFlags) completeLoad(given func(flag string) bool) error {
 	if cfg.Rate > 0 && !given("workers") && !given("callers") {
 		cfg.Workers = bench.MaxWorkers
 		cfg.OnDemand = true
+	}
+	return nil
+}
+
+// These limits keep a mistyped number from exhausting the machine's memory or its processes.
+const (
+	mostWorkers      = 100_000 // in each process
+	mostProcesses    = 1_000
+	mostWorkersInAll = 1_000_000
+)
+
+func (f *benchFlags) checkWorkers() error {
+	workers := slices.Max(append([]int{f.cfg.Workers}, f.callers...))
+	switch processes := f.cfg.Processes; {
+	case workers < 1 || workers > mostWorkers:
+		return fmt.Errorf("--workers must be a number from 1 to %d", mostWorkers)
+	case processes < 1 || processes > mostProcesses:
+		return fmt.Errorf("--processes must be a number from 1 to %d", mostProcesses)
+	case workers*processes > mostWorkersInAll:
+		return fmt.Errorf("%d processes with %d workers each exceed the limit of %d workers in all", processes, workers, mostWorkersInAll)
 	}
 	return nil
 }
@@ -191,8 +211,8 @@ func (f *benchFlags) completeCurve(given func(flag string) bool) error {
 	switch {
 	case given("workers"):
 		return errors.New("--callers and --workers cannot be used together")
-	case slices.Min(f.callers) < 1 || slices.Max(f.callers) > 100_000:
-		return errors.New("--callers must list numbers from 1 to 100000, such as 10,1000,100000")
+	case slices.Min(f.callers) < 1 || slices.Max(f.callers) > mostWorkers:
+		return fmt.Errorf("--callers must list numbers from 1 to %d, such as 10,1000,100000", mostWorkers)
 	case cfg.Duration < cfg.TTL:
 		return fmt.Errorf("--duration %v must be at least --ttl %v, or lost leases would go unnoticed", cfg.Duration, cfg.TTL)
 	}

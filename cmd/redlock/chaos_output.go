@@ -4,8 +4,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"regexp"
-	"strings"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
@@ -92,23 +90,4 @@ func outcomeText(outcome history.Outcome, summary string, paint palette) string 
 		return entry("FAIL", paint.bad, summary)
 	}
 	return entry("inconclusive", paint.bold, summary)
-}
-
-// argument matches one shell word as command quotes it, along with a flag that precedes it.
-var argument = regexp.MustCompile(`(--[a-z-]+ )?('[^']*'|\\'|[^ '])+`)
-
-func rerunText(command string) string { return commandText("rerun  ", command) }
-
-// commandText wraps a command with backslashes, so that it fits the terminal and can still be pasted.
-func commandText(label, command string) (text string) {
-	const continued = " \\"
-	line := label
-	for _, word := range argument.FindAllString(command, -1) {
-		if len(line+" "+word+continued) > pageWidth {
-			text += line + continued + "\n"
-			line = strings.Repeat(" ", len(label)+2)
-		}
-		line += " " + word
-	}
-	return text + line + "\n"
 }

@@ -12,7 +12,14 @@ import (
 
 // This file finds running copies of a node (A3). A server that was started from another's files, or detached from
 // it with REPLICAOF, has the same ID and the same list of addresses. Only run IDs tell the two apart, and nothing
-// shows which is the original.
+// shows which is the original. Clients compare only IDs and generations, so they cannot tell.
+//
+// The search comes before any other step of doctor and redlock nodes set, and writes nothing. Once it has found a
+// copy, they store no settings, list or generation, because the copy could otherwise take the original's place.
+//
+// It cannot find a copy that does not respond, denies INFO, or has an address that is neither given nor stored. Nor
+// can it find one while the original has lost its data and has not been restored, which looks like a node that was
+// moved.
 
 const copyWhy = "clients may use either server for that node, so two clients can hold the same key"
 

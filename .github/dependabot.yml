@@ -10,6 +10,8 @@ updates:
         patterns: ["*"]
     ignore:
       - dependency-name: github.com/quorumlock/quorumlock* # make release raises these versions.
+      - dependency-name: github.com/docker/cli # See .ci/accepted-advisories.
+        update-types: ["version-update:semver-major"]
 
   - package-ecosystem: github-actions
     directory: /

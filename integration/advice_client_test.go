@@ -207,6 +207,14 @@ var tlsAdvice = slowRows(mastersWithTLS, []adviceRow{
 		follow:  addFlags("--tls-server-name localhost"),
 	},
 	{
+		name: "a certificate that no name matches", says: says(advice.GiveServerName),
+		provoke: exporting("REDLOCK_TLS_SERVER_NAME=other.invalid"),
+		follow: func(s *site, text string) {
+			exporting("REDLOCK_TLS_CA=")(s)
+			s.exportURLs("rediss://ADDR?" + s.quote(text, `skip_verify=\w+`))
+		},
+	},
+	{
 		name: "no verification", says: says(advice.Verify),
 		provoke: func(s *site) {
 			exporting("REDLOCK_TLS_CA=")(s)

@@ -10,7 +10,7 @@ const (
 )
 
 // RerunAdvice tells an operator how to repeat a failed job before its key expires.
-const RerunAdvice = "to run it again sooner, free the key with redlock unlock --force"
+const RerunAdvice = "to run it again sooner, free the key with redlock unlock --force, and wait for as long as that command says"
 
 // JobNote returns the value that replaces a job's owner after the named process has run the job.
 func JobNote(name string, failed bool) string {

@@ -95,6 +95,14 @@
 #define VARIANT RIGHT
 #endif
 
+/*
+ * OWNER_ONLY: a write-back that ignores the counter. A write-back stores a round's largest fencing token on the
+ * nodes that granted a smaller one. Clients p and q compete for a key on nodes X, Y and Z. X grants token 1 to
+ * p, and the key expires on X. Z grants token 2 to p, so p asks X to store 2. Before that request arrives, X
+ * grants token 2 to q, the key expires again, and a duplicate grant returns X to p. X now sees p's owner ID and
+ * accepts the write-back. Y also grants token 2 to q, so p and q have the same token.
+ */
+
 #define PROPOSES (VARIANT == RIGHT || VARIANT == CANARY || VARIANT == OLD_ANSWERS || VARIANT == CUT) /* a new T */
 #define AGAIN (PROPOSES || VARIANT == ANSWER_ONLY)
 

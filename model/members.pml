@@ -63,6 +63,14 @@
 #define VARIANT RIGHT
 #endif
 
+/*
+ * NO_LOCK: changing the nodes after losing the operator's lock. Operator A is replacing list L with M, while
+ * operator B is replacing L with K. B reads a majority of L and sees no change in progress. A, whose lock has
+ * expired, then stores the joint list of L and M on those nodes, waits, and publishes M. Next, B stores its own
+ * joint list of L and K, with a higher version number. One client gets majorities of L and K while another gets
+ * a majority of M, so the key has two holders.
+ */
+
 /* The lists, as sets of nodes. */
 #if GROW        /* one node becomes three */
 #define N 3

@@ -34,6 +34,13 @@
 #define VARIANT RIGHT
 #endif
 
+/*
+ * RENAMES_ANY: renaming a superseded server. Node B moves from server X to Y, and X keeps running. A client
+ * finds X at node A's address, and begins a takeover of A. Another client then gives X a new name, which B's
+ * old generation does not contain. X now has B's ID but no generation, like a new node, so nothing supersedes
+ * it. X and Y both vote as B, and the key has two holders.
+ */
+
 #define SPARE 3
 #define NONE  3 /* no ID */
 #define NAMES 5 /* one server may be renamed */

@@ -79,6 +79,12 @@
 #define VARIANT RIGHT
 #endif
 
+/*
+ * NO_TOMBSTONE: unlocking without a tombstone. X, Y and Z store a ticket. Its holder unlocks it, and X deletes
+ * it. A repair finds the ticket on Y and Z, which are a majority, and copies it back to X. Y then deletes it,
+ * and the unlock succeeds while Z is unreachable. The ticket is now valid again on X and Z.
+ */
+
 /* The old list L and the new list M, as sets of nodes. */
 #if GROW        /* one node becomes three */
 #define N 3

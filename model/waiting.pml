@@ -38,6 +38,13 @@
 #define VARIANT RIGHT
 #endif
 
+/*
+ * TRUSTED: trusting individual locks for too long. A caller has locked its keys one at a time on X and Z. It
+ * starts the round that replaces those locks with a single lease on the whole set, but gives up after only X
+ * has granted it. The undo frees the keys on X. Another caller, which already has Y, now acquires X as well,
+ * while the first caller still trusts its individual locks.
+ */
+
 #define N 3          /* nodes */
 #define NEED 2
 #define KEYS 3

@@ -7,7 +7,8 @@ import (
 	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
-// This file detects work that has outlived its lease.
+// This file detects work that has outlived its lease. An overrun is measured from the earliest time at which
+// another client could have acquired the key, which the holder can only estimate; see [attempt.unlockedFor].
 
 // promptReturn is how long a function may take to return after its context is canceled. A key can be
 // free before that, for example after a flush or at MaxHold, which is not the function's fault.

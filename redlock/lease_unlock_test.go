@@ -164,7 +164,8 @@ func TestFinishedWorkWaitsOneTimeout(t *testing.T) {
 	}
 }
 
-// Unlock rides out an outage of 1.5 s, and gives up on a longer one after 2 s, whatever the TTL.
+// Unlock rides out an outage of 1.5 s, and gives up on a longer one after 2 s, whatever the TTL. Chaos runs do
+// not check this, because they do not distinguish between nodes that are down and nodes that hang.
 func TestUnlockWaitsTwoSecondsForNodesThatAreDown(t *testing.T) {
 	testutil.Sweep(t)
 	for _, ttl := range []time.Duration{10 * time.Second, 5 * time.Minute} {

@@ -17,7 +17,8 @@ import (
 // This file compares the nodes' clocks, and answers two separate questions.
 //
 // Which nodes refuse locks? Those that are far ahead of the median, from which proposals are derived. Of two
-// clocks that is always the later one, even if the other is at fault.
+// clocks that is always the later one, even if the other is at fault. One slow clock can therefore stop a correct
+// node while a third is down.
 //
 // Which clocks are wrong? Those that differ from most others, including this machine's. This answer is used
 // only in messages, because no decision may depend on the client's wall clock.

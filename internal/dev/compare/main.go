@@ -3,8 +3,20 @@
 // compares what the callers saw and what it cost the servers.
 // Run it from the repository root, normally through make compare.
 //
-// A single run of a cell can be unlucky, for example with the jitter of a backoff. So a cell that
-// looks worse is sampled again, and is reported only if the difference persists.
+// Each cell combines an operation, an event, its timing and a setup. It runs in fake time and through the
+// exported API, and records errors, durations, lost leases, keys left behind, and the time until locking works
+// again. Other cells run a fleet with costly handshakes, or a process with many leases and overlapping calls.
+// The command fails unless faults in the latter catch an early write in flight. Every comparison also counts the
+// commands and bytes that reach Redis, and how long a key is locked without a holder, or free despite one.
+//
+// With redsync as the base, the same calls run with redsync and with their translation in docs/migrating.md, on
+// 1, 3 and 5 nodes, with expiries of 8 s and 15 minutes. They include waiting, locks left to expire, an exit right
+// after a failed call, and a failed shard behind a proxy.
+//
+// A cell is worse if something goes wrong in 15% more of its runs, or if a duration grows by a quarter plus 100 ms,
+// or by 2 s. A share of failed calls or lost leases may grow by a quarter plus one percentage point, and a count by
+// about a quarter. A single run can be unlucky, for example with the jitter of a backoff. So a cell that looks worse
+// is sampled up to 40 times, and is reported only if the difference is too large to be chance.
 //
 // The exit status is 1 if a cell got worse and tradeoffs.txt does not explain why.
 package main

@@ -21,7 +21,7 @@ import (
 // simulation is a series of episodes. In an episode, one process makes a call, the faults in
 // calls_faults_test.go are injected around the time its work finishes, and the result is compared with
 // what the nodes store and what another process can do afterwards. The ticket episodes are in
-// calls_tickets_test.go, and the memory episodes are in calls_idle_test.go.
+// calls_tickets_test.go, and the memory episodes are in calls_idle_test.go. The nodes have no replicas.
 
 var calls = kind{"Calls", func(t *testing.T, seed uint64) *simulation {
 	r := rand.New(rand.NewPCG(seed, 0))

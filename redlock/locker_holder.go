@@ -29,6 +29,9 @@ type Holder struct {
 // Holder reports who holds key, normally after one round trip. The result may already be out of
 // date, so it is suitable for routing a request, but never replaces holding the lock.
 //
+// In a [Plain] client, the Name of a running holder is its owner ID, even if that holder uses [Fenced]
+// mode. The same applies to a [HeldError].
+//
 // The error matches [ErrNoQuorum] if the holder cannot be determined because some nodes did not
 // respond, or the context's cause if ctx was done first.
 func (l *Locker) Holder(ctx context.Context, key string) (Holder, error) {

@@ -66,7 +66,7 @@ func TestNamesOfTestFiles(t *testing.T) {
 		subject := strings.TrimSuffix(file, "_test.go")
 		family, _, _ := strings.Cut(subject, "_")
 		switch family {
-		case "safety", "node", "example":
+		case "safety", "node", "spread", "example":
 		case "harness":
 			if subject != family && !strings.Contains(header, file) {
 				t.Errorf("the header of harness_test.go does not list %s", file)

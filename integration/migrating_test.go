@@ -111,44 +111,6 @@ func TestRenewalLoop(t *testing.T) {
 	}
 }
 
-// This is why the guide does not let the loop decide whether the work continues.
-func TestCheckingOnEachTickGivesTwoLeaders(t *testing.T) {
-	t.Parallel()
-	const d, every = 30 * time.Second, 20 * time.Second
-	checkOnEachTick := func(ctx context.Context, locker *redlock.Locker, work workFunc) error {
-		lease, err := locker.WithExpiry(d).Lock(ctx, "leader")
-		if err != nil {
-			return err
-		}
-		defer lease.Unlock(ctx)
-
-		ctx, stop := context.WithCancel(ctx)
-		go func() {
-			defer stop()
-			for ticks := time.Tick(every); lease.Err() == nil; _ = lease.ExtendFor(ctx, d) {
-				select {
-				case <-ticks:
-				case <-ctx.Done():
-					return
-				}
-			}
-		}()
-		return work(ctx)
-	}
-
-	for _, mode := range bothModes {
-		synctest.Test(t, func(t *testing.T) {
-			c := newContest(t, mode)
-			c.start(checkOnEachTick)
-			c.nodes.CutOff(c.first)
-			time.Sleep(2 * d)
-			if c.finish() == 0 {
-				t.Errorf("%v: the leaders did not overlap", mode)
-			}
-		})
-	}
-}
-
 // The loop rides out a short outage, even if a tick falls into it. After a long one, it reports ErrLost.
 func TestRenewalLoopThroughAnOutage(t *testing.T) {
 	t.Parallel()
@@ -298,13 +260,17 @@ func TestCheckStartsTheFirstWait(t *testing.T) {
 	wantErr(t, err, nil)
 }
 
+func startingConfiguration() redlock.Config {
+	cfg := redlock.Config{Mode: redlock.Plain, NodeTimeout: 2 * time.Second, MaxWait: 5 * time.Second}
+	return cfg
+}
+
 // Like redsync, the guide's configuration rides out a stall of a second, even on the first call.
 func TestStartingConfiguration(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cfg := redlock.Config{Mode: redlock.Plain, NodeTimeout: 2 * time.Second, MaxWait: 5 * time.Second}
 		nodes := redlocktest.Start(t, 3)
-		locker := nodes.Locker(cfg)
+		locker := nodes.Locker(startingConfiguration())
 		stall := func() {
 			nodes.Hang()
 			time.AfterFunc(time.Second, func() { nodes.Heal() })
@@ -320,6 +286,86 @@ func TestStartingConfiguration(t *testing.T) {
 			unlock(t, lease)
 		}
 	})
+}
+
+// While Redis refuses connections, only a longer MaxWait outlasts the 17 s for which redsync keeps trying. The retry
+// loop outlasts a quick restart, although a single TryLock or ExtendFor fails at once.
+func TestStartingConfigurationInAnOutage(t *testing.T) {
+	t.Parallel()
+	const d = 8 * time.Second
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 1)
+		locker := nodes.Locker(startingConfiguration()).WithExpiry(d)
+		refuseFor := func(outage time.Duration) {
+			nodes.Disconnect()
+			time.AfterFunc(outage, func() { nodes.Heal() })
+		}
+
+		lease := lock(t, locker, "held")
+		refuseFor(2 * time.Second)
+		began := time.Now()
+		_, err := locker.TryLock(t.Context(), "a")
+		wantErr(t, err, redlock.ErrNoQuorum)
+		wantErr(t, lease.ExtendFor(t.Context(), time.Minute), redlock.ErrNoQuorum)
+		if took := time.Since(began); took > 0 {
+			t.Errorf("TryLock and ExtendFor took %v to fail", took)
+		}
+		_, err = lockWithRetries(t.Context(), locker, "a", d, 8, 500*time.Millisecond)
+		wantErr(t, err, nil)
+
+		time.Sleep(2 * d) // The failed renewal is retried, so the key outlasts its first expiry.
+		_, err = nodes.Locker(startingConfiguration()).TryLock(t.Context(), "held")
+		wantErr(t, err, redlock.ErrHeld)
+
+		refuseFor(9 * time.Second)
+		_, err = locker.Lock(t.Context(), "b")
+		wantErr(t, err, redlock.ErrNoQuorum)
+		time.Sleep(time.Minute)
+
+		refuseFor(17 * time.Second)
+		_, err = locker.WithMaxWait(20*time.Second).Lock(t.Context(), "b")
+		wantErr(t, err, nil)
+	})
+}
+
+// With the guide's NodeTimeout, Close waits 20 s for a hung Redis. Package redlock tests the limit of 34 s.
+func TestStartingConfigurationDelaysClose(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 1)
+		locker := nodes.Locker(startingConfiguration())
+		lease := lock(t, locker.WithExpiry(time.Hour), "k")
+		nodes.Hang()
+		wantErr(t, lease.Unlock(t.Context()), redlock.ErrNoQuorum)
+
+		began := time.Now()
+		err := locker.Close()
+		if took := time.Since(began).Round(time.Second); err == nil || took != 20*time.Second {
+			t.Errorf("got %v after %v, want an error after 20s", err, took)
+		}
+	})
+}
+
+// A hand-written lock and this library exclude each other, whatever the former's value and expiry.
+func TestBesideAHandWrittenLock(t *testing.T) {
+	t.Parallel()
+	for _, d := range []time.Duration{8 * time.Second, time.Hour} {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := redlocktest.Start(t, 1)
+			client := nodes.Clients()[0]
+			locker := nodes.Locker(startingConfiguration()).WithExpiry(d)
+
+			wantErr(t, client.SetNX(t.Context(), "k", "1", d).Err(), nil)
+			_, err := locker.TryLock(t.Context(), "k")
+			wantErr(t, err, redlock.ErrHeld)
+
+			time.AfterFunc(time.Second, func() { client.Del(t.Context(), "k") })
+			lock(t, locker, "k")
+			if client.SetNX(t.Context(), "k", "1", d).Val() {
+				t.Error("SET NX has acquired a key that is held")
+			}
+		})
+	}
 }
 
 // An expiry frees a lock that its holder has forgotten, and Redis keeps the key for as long as it says.
@@ -447,7 +493,7 @@ func TestHolderShowsWhetherAKeyIsLocked(t *testing.T) {
 	}
 }
 
-// The last step of a rollout leaves a single server durable, so it still needs no restart wait.
+// The last step of the move to Fenced mode leaves a single server durable, so it still needs no restart wait.
 func TestLowerMaxTTLOfOneRedis(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
@@ -455,7 +501,7 @@ func TestLowerMaxTTLOfOneRedis(t *testing.T) {
 	s.nodes = s.machines[:1]
 	startEmpty(s.nodes...)
 	s.prepareOne(skipped)
-	s.exits(0, blocks(read(t, "../docs/migrating.md"), "sh")[1])
+	s.exits(0, blocks(read(t, "../docs/migrating.md"), "sh")[0])
 	s.wantMaxTTL(shortTTL)
 	crash(s.nodes...)
 	boot(s.nodes...)

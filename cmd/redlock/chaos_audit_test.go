@@ -59,7 +59,7 @@ func TestCounter(t *testing.T) {
 func TestChaosAudit(t *testing.T) {
 	t.Parallel()
 	dir := counterTest(t)
-	r := startChaos(t, dir, fromManual(t, `(?m)^(redlock chaos audit -- .*)$`)[0])
+	r := startChaos(t, dir, fromManual(t, `(?m)^(redlock chaos audit -- go test .*)$`)[0])
 	r.wantExit(exitPass, "pass storage rejects a stale holder")
 	_, answers, _ := strings.Cut(r.seen, "running no-faults")
 	fits(t, answers)

@@ -35,7 +35,11 @@ func TestChaosExample(t *testing.T) {
 	if testing.Short() {
 		t.Skip("runs for seconds of real time")
 	}
-	commands := []string{"examples/counter/check.sh", "examples/counter/check.sh -fencing"}
+	if fromManual(t, "(?s)```sh\n(#!.*?)```")[0] != read(t, "../../examples/counter/check.sh") {
+		t.Error("the script in docs/chaos.md differs from examples/counter/check.sh")
+	}
+
+	commands := fromManual(t, `redlock chaos stale-holder -- (examples/.*)\nredlock chaos stale-holder -- (.*)`)
 	for i, code := range []int{exitFail, exitPass} {
 		// Only a pause needs the example's full length.
 		for preset, flags := range map[string]string{"stale-holder": " -for 2s", "paused-holder": ""} {

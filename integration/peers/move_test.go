@@ -22,6 +22,7 @@ import (
 	redsyncredis "github.com/go-redsync/redsync/v4/redis"
 	"github.com/go-redsync/redsync/v4/redis/goredis/v9"
 	"github.com/redis/go-redis/v9"
+	"github.com/redis/go-redis/v9/maintnotifications"
 
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/testutil"
@@ -29,8 +30,11 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/redlocktest"
 )
 
-// movePage is the manual page whose steps these tests follow.
-const movePage = "../../docs/migrating.md"
+// These tests follow the steps of movePage, which links to deployPage for one of them.
+const (
+	movePage   = "../../docs/migrating.md"
+	deployPage = "../../docs/deploy.md"
+)
 
 // serviceExpiry is the expiry of the migrating service's locks. It is far longer than MaxTTL.
 const serviceExpiry = 15 * time.Minute
@@ -191,10 +195,43 @@ func TestMoveAfterAWait(t *testing.T) {
 	}
 }
 
+// By default, redsync waits much longer while Redis refuses connections than for a held key, as the manual says.
+func TestRedsyncWaitsLongerInAnOutage(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		nodes := redlocktest.Start(t, 1)
+		options := nodes.Clients()[0].Options()
+		client := redis.NewClient(&redis.Options{ // This client has go-redis's default retries.
+			Addr:                     options.Addr,
+			Dialer:                   options.Dialer,
+			MaintNotificationsConfig: &maintnotifications.Config{Mode: maintnotifications.ModeDisabled}, // no DNS lookup
+		})
+		defer client.Close()
+		rs := redsync.New(goredis.NewPool(client))
+		wantToGiveUpAfter := func(want time.Duration) {
+			began := time.Now()
+			err := rs.NewMutex("k").Lock()
+			if took := time.Since(began); err == nil || (took-want).Abs() > 2*time.Second { // Its delays are random.
+				t.Errorf("got %v after %v, want an error after about %v", err, took, want)
+			}
+		}
+
+		if err := rs.NewMutex("k", redsync.WithExpiry(time.Hour)).Lock(); err != nil {
+			t.Fatal(err)
+		}
+		wantToGiveUpAfter(5 * time.Second)
+		nodes.Disconnect()
+		wantToGiveUpAfter(17 * time.Second)
+
+		nodes.Heal()
+		time.Sleep(time.Minute) // until go-redis has stopped redialing
+	})
+}
+
 // The code on the redsync page matches the code that TestMoveFromRedsync runs.
 func TestCodeOfTheMove(t *testing.T) {
 	tested := readFile(t, "move_test.go")
-	blocks := blocksOfMove(t, "go")
+	blocks := blocksUnder(t, movePage, "Roll it out", "go")
 	for _, block := range blocks {
 		if !strings.Contains(tested, block) {
 			t.Errorf("no test has this code of %s:\n%s", movePage, block)
@@ -214,11 +251,11 @@ func readFile(t *testing.T, name string) string {
 	return string(text)
 }
 
-// blocksOfMove returns the code blocks in the given language from the manual's steps.
-func blocksOfMove(t *testing.T, language string) (blocks []string) {
-	_, steps, _ := strings.Cut(readFile(t, movePage), "\n## Roll it out\n")
+// blocksUnder returns the code blocks in the given language from one section of a page.
+func blocksUnder(t *testing.T, page, heading, language string) (blocks []string) {
+	_, steps, _ := strings.Cut(readFile(t, page), "\n## "+heading+"\n")
 	steps, _, _ = strings.Cut(steps, "\n## ")
-	for _, match := range regexp.MustCompile("(?s)\n```"+language+"\n(.*?)```").FindAllStringSubmatch(steps, -1) {
+	for _, match := range regexp.MustCompile("(?s)\n *```"+language+"\n(.*?)```").FindAllStringSubmatch(steps, -1) {
 		blocks = append(blocks, match[1])
 	}
 	return blocks
@@ -311,12 +348,14 @@ var sharedCommand = sync.OnceValues(func() ([]byte, error) {
 	return build.CombinedOutput()
 })
 
-// prepareNodes runs the first step of the rollout.
-func (s *service) prepareNodes() { s.run(blocksOfMove(s.t, "sh")[0]) }
+// prepareNodes prepares the servers for Fenced mode.
+func (s *service) prepareNodes() {
+	s.run(blocksUnder(s.t, deployPage, "Servers that are already in use", "sh")[0])
+}
 
-// lowerMaxTTL runs the last step of the rollout, and checks that it caps a longer TTL.
+// lowerMaxTTL runs the last step of the move to Fenced mode, and checks that it caps a longer TTL.
 func (s *service) lowerMaxTTL() {
-	s.run(blocksOfMove(s.t, "sh")[1])
+	s.run(blocksUnder(s.t, movePage, "Move from Plain to Fenced", "sh")[0])
 	err := s.locker().WithTTL(redlock.DefaultMaxTTL).Do(s.t.Context(), "orders/long", func(_ context.Context, lease *redlock.Lease) error {
 		if lease.TTL() != redlock.DefaultTTL {
 			return fmt.Errorf("got the TTL %v, want %v", lease.TTL(), redlock.DefaultTTL)

@@ -51,8 +51,10 @@ func (h Health) Granting() int {
 // describes every node, and an error matches [ErrNoQuorum], unless ctx was done before the nodes could
 // answer.
 //
-// Check starts the restart wait of an empty node. If all nodes are new, only the second call does
-// so, which is why a service should call Check at startup until it succeeds.
+// Check starts the restart wait of a node that has restarted. If all nodes are new, only the second
+// call does so at once. In [Fenced] mode, the Locker then stays in contact with the nodes until it is
+// closed, even if Check has failed. It starts any later wait within [Config.MaxTTL], including the
+// first one of new nodes.
 func (l *Locker) Check(ctx context.Context) (Health, error) {
 	if err := l.usable("check"); err != nil {
 		return Health{}, err
@@ -61,6 +63,7 @@ func (l *Locker) Check(ctx context.Context) (Health, error) {
 	ctx = noteIfDone(ctx) // A nil ctx panics here, where the caller can recover.
 	began := clock.Now()
 	members, all := l.checkNodes(ctx)
+	l.group.StayInContact()
 	l.keyCheck.OnCheck(ctx, all)
 
 	var h Health

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -53,16 +52,7 @@ func behindSentinel(t *testing.T, _ *testbed.Node, addr string) string {
 	own := testutil.FreePort(t)
 	file := filepath.Join(t.TempDir(), "sentinel.conf")
 	write(t, file, fmt.Sprintf("bind 127.0.0.1\nport %s\nsentinel monitor group%s %s %[2]s 1\n", own, port, host))
-
-	sentinel := exec.Command("redis-server", file, "--sentinel")
-	testutil.Must(t, sentinel.Start())
-	t.Cleanup(func() {
-		_ = sentinel.Process.Kill()
-		_ = sentinel.Wait()
-	})
-
-	client := testutil.Client(t, &redis.Options{Addr: "127.0.0.1:" + own, MaxRetries: -1, DialerRetries: 1})
-	testutil.Until(t, "the Sentinel", func() bool { return client.Ping(t.Context()).Err() == nil })
+	testutil.StartRedis(t, file, "--sentinel")
 	return fmt.Sprintf("redis://127.0.0.1:%s/DB?master_name=group%s", own, port)
 }
 

@@ -48,7 +48,7 @@ func TestMain(m *testing.M) {
 type cluster struct {
 	t       *testing.T
 	ttl     time.Duration
-	servers []*exec.Cmd
+	servers []*os.Process
 	addrs   []string
 	db      database
 }
@@ -77,7 +77,7 @@ func newCluster(t *testing.T, shortTTL time.Duration, programs ...string) *clust
 		addr := testutil.FreeAddr(t)
 		_, port, _ := net.SplitHostPort(addr)
 		c.addrs = append(c.addrs, addr)
-		c.servers = append(c.servers, c.start("redis-server", "--bind", "127.0.0.1", "--port", port, "--save", "", "--dir", t.TempDir()))
+		c.servers = append(c.servers, testutil.StartRedis(t, "--bind", "127.0.0.1", "--port", port, "--save", "", "--dir", t.TempDir()))
 	}
 	locker, err := redlock.Dial(c.addrs, redlock.Config{})
 	must(t, err)
@@ -117,7 +117,7 @@ func (c *cluster) replica(args ...string) replica {
 // signalMajority sends a signal to two of the three servers.
 func (c *cluster) signalMajority(s syscall.Signal) {
 	for _, server := range c.servers[:2] {
-		must(c.t, server.Process.Signal(s))
+		must(c.t, server.Signal(s))
 	}
 }
 

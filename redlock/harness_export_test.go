@@ -29,3 +29,5 @@ func RememberedTurns(l *Locker) int {
 	defer l.mu.Unlock()
 	return len(l.recentTurns.newer) + len(l.recentTurns.older)
 }
+
+var OneLine = oneLine

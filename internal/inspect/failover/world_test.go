@@ -276,7 +276,7 @@ func (u *users) got(lease *redlock.Lease) {
 		if last := u.holders[key]; last != nil && last.Err() == nil {
 			u.w.Errorf("%s has two holders", key)
 		}
-		if fence <= u.fences[key] {
+		if u.w.cfg.Mode != redlock.Plain && fence <= u.fences[key] {
 			u.w.Errorf("the fence of %s has fallen from %d to %d", key, u.fences[key], fence)
 		}
 		u.holders[key], u.fences[key] = lease, fence

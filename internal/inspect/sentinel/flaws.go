@@ -178,7 +178,7 @@ func (l *flawList) addOfFollowers(s *Server) {
 		if f := other.checkReplication(s); f != nil {
 			f.Successor = s
 			l.add(f, "replication", Blocks.when(l.isPreferred(s)),
-				"if "+s.Addr+" is promoted, it has a restart wait, and may have too few replicas to grant locks")
+				"if "+s.Addr+" is promoted, it loses this replica, so even a planned failover can interrupt locking")
 		}
 	}
 }
@@ -367,7 +367,7 @@ func (s *Server) missing(commands []string) string {
 func (s *Server) checkStaleData() *Flaw {
 	if strings.HasPrefix(s.Info["redis_version"], "6.") && s.Config["replica-serve-stale-data"] == "no" {
 		return &Flaw{
-			Text: s.Addr + " runs Redis 6.2 with replica-serve-stale-data no, so demoting it would force a full sync and a restart wait",
+			Text: s.Addr + " runs Redis 6.2 with replica-serve-stale-data no, so demoting it would force a full sync of its replicas",
 			Fix:  advice.ServeStaleData,
 		}
 	}

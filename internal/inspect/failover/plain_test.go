@@ -1,0 +1,114 @@
+package failover
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
+	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file tests failovers for clients in Plain mode.
+
+// A replica that Sentinel may promote is refused unless its clock is certain to be at most plainLead ahead.
+func TestCheckClocks(t *testing.T) {
+	const ms = time.Millisecond
+	master := &server{addr: "a", clock: node.Span{Low: 1000 * ms, High: 1002 * ms}}
+	for name, c := range map[string]struct {
+		low, high time.Duration
+		isBackup  bool
+		want      string
+	}{
+		"the same":             {low: 1000 * ms, high: 1002 * ms},
+		"behind":               {low: 0, high: 2 * ms},
+		"at the limit":         {low: 1198 * ms, high: 1200 * ms},
+		"ahead":                {low: 2998 * ms, high: 3000 * ms, want: "the clock of c may be 2s ahead"},
+		"measured from afar":   {low: 700 * ms, high: 1300 * ms, want: "the clock of c may be 300ms ahead"},
+		"ahead, and no choice": {low: 2998 * ms, high: 3000 * ms, isBackup: true},
+	} {
+		sound := &server{addr: "b", clock: master.clock, before: state{priority: 100}}
+		replica := &server{addr: "c", clock: node.Span{Low: c.low, High: c.high}, before: sound.before}
+		if c.isBackup {
+			replica.before.priority = 0
+		}
+		wantError(t, name, checkClocks(master, []*server{sound, replica}), c.want)
+	}
+}
+
+// runPlain is like run, for Plain mode. It also checks that no message mentions a restart wait.
+func (w *world) runPlain(at func(Step)) (Result, error) {
+	check := func(text string) {
+		w.Log(text)
+		if strings.Contains(text, "restart wait") {
+			w.Errorf("Plain mode has no restart wait, but the command says: %s", text)
+		}
+	}
+	r, err := Run(w.Context(), Config{Group: w.group, Plain: true, Progress: func(step Step, text string) {
+		check(text)
+		at(step)
+	}})
+	check(fmt.Sprint(err))
+	return r, err
+}
+
+// A group that only Plain clients use needs the flag. It then fails over without losing a lease, a job or a
+// write, and is not set up for Fenced mode afterward.
+func TestPlainFailoverIsFree(t *testing.T) {
+	w := requiredWorld(t, redlock.Config{Mode: redlock.Plain})
+	_, err := w.run(t.Context(), func(Step) {})
+	wantError(t, "without the flag", err, "add --plain")
+
+	c := w.cast()
+	u := w.startUsers(20, 100*time.Millisecond)
+	r, err := w.runPlain(func(Step) {})
+	if err != nil || !r.Proved || r.Master != c.next.Addr() || r.Wait > 0 {
+		t.Fatalf("got %+v and %v", r, err)
+	}
+	if f, lostWrites := u.takeFigures(); f.leasesLost+f.ranTwice+lostWrites > 0 {
+		t.Errorf("%v, and lost %d writes", f, lostWrites)
+	}
+	if left, err := c.next.Command(t.Context(), "EXISTS", schema.MetaKey, schema.NodesKey, markKey).Int(); left > 0 || err != nil {
+		t.Errorf("got %d keys of the command's own, and %v", left, err)
+	}
+}
+
+// The flag does not harm Fenced clients of the same group: they skip the restart wait only if that is safe. The
+// command fails if a grant is lost, because nothing protects Plain clients from that.
+func TestPlainFailoverBesideFencedClients(t *testing.T) {
+	w := newWorld(t, redlock.Config{})
+	c := w.cast()
+	_, err := w.runPlain(func(Step) {})
+	testutil.Must(t, err)
+	_, err = w.dial().TryLock(t.Context(), "orders/1")
+	testutil.Must(t, err)
+
+	r, err := w.runPlain(func(step Step) {
+		if step == Named {
+			w.command(c.next, "REPLICAOF", "NO", "ONE")
+			w.command(c.next, "CLIENT", "UNPAUSE")
+			w.command(c.next, "SET", "orders/42", "holder", "PX", redlock.DefaultMaxTTL.Milliseconds())
+		}
+	})
+	wantError(t, "a lost grant", err, "may be missing writes")
+	if _, err := w.dial().TryLock(t.Context(), "orders/42"); r.Proved || !errors.Is(err, redlock.ErrNoQuorum) {
+		t.Errorf("got %+v, and TryLock returned %v", r, err)
+	}
+}
+
+// If Sentinel cannot promote a replica, the restored master serves Plain clients at once.
+func TestPlainRestore(t *testing.T) {
+	w := newWorld(t, redlock.Config{Mode: redlock.Plain})
+	_, err := w.runPlain(func(step Step) {
+		if step == Checked {
+			w.setSentinelUser("-slaveof")
+		}
+	})
+	wantError(t, "the failover", err, w.bed.Servers()[0].Addr()+" is the master again and is granting locks")
+	_, err = w.dial().TryLock(t.Context(), "orders/42")
+	testutil.Must(t, err)
+}

@@ -197,6 +197,11 @@ var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 		follow:  useClientsAddresses,
 	},
 	{
+		name: "Sentinels separated by commas", says: says(advice.WriteFullURLs),
+		provoke: func(s *site) { s.exportAddresses("redis://" + addresses(s.sentinels()) + "?master_name=main") },
+		follow:  useClientsAddresses,
+	},
+	{
 		name: "a Sentinel as a node, without INFO", says: says(advice.FixAddress),
 		provoke: func(s *site) {
 			s.sentinels()[0].must("ACL", "SETUSER", "locks", "-info")

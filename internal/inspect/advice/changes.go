@@ -1,5 +1,7 @@
 package advice
 
+import "github.com/quorumlock/quorumlock/internal/access"
+
 // This file contains the advice that changes something. Each piece needs a row in TestAdvice.
 
 // These are the procedures that several pieces of advice name.
@@ -18,6 +20,7 @@ var (
 	UseSameSettings = change("run doctor with all nodes, and with the same --max-ttl and --deployment as your clients")
 	FixLookup       = change("fix the credentials, permissions or address, as the message indicates")
 	FixAddress      = change("correct the address; see redlock doctor --help for the formats")
+	WriteFullURLs   = change(access.OneURLAdvice)
 	NameMaster      = change("use the address format redis://HOST:PORT?master_name=NAME")
 	UseMaster       = change("use its master's address, or redis://HOST:PORT?master_name=NAME with Sentinel; if a failover is in progress, wait")
 	ListOnce        = change("list each node only once, and check for host names or ports that lead to the same server")

@@ -1,6 +1,7 @@
 package docs
 
 import (
+	"os"
 	"path"
 	"path/filepath"
 	"regexp"
@@ -23,6 +24,24 @@ func TestPackageLayout(t *testing.T) {
 		isAtOrBelow := func(dir string) bool { return strings.HasPrefix(dir+"/", entry+"/") }
 		if !slices.ContainsFunc(packages, isAtOrBelow) {
 			t.Errorf("the package layout in CONTRIBUTING.md lists %s, which contains no package", entry)
+		}
+	}
+}
+
+// A test file of package inspect is named as CONTRIBUTING.md says. Package redlock checks its own.
+func TestNamesOfInspectTests(t *testing.T) {
+	files, _ := filepath.Glob(root + "/internal/inspect/*_test.go")
+	if len(files) == 0 {
+		t.Fatal("found no tests")
+	}
+
+	for _, file := range files {
+		name := filepath.Base(file)
+		if strings.HasPrefix(name, "safety_") || strings.HasPrefix(name, "harness_") {
+			continue
+		}
+		if _, err := os.Stat(strings.TrimSuffix(file, "_test.go") + ".go"); err != nil {
+			t.Errorf("%s matches no source file: %v", name, err)
 		}
 	}
 }

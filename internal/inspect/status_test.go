@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -16,6 +17,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 	"github.com/quorumlock/quorumlock/internal/inspect/failover"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -268,4 +270,53 @@ func TestAdviceAboutRenamedConfig(t *testing.T) {
 	if got := fmt.Sprint(g.doctor()); !strings.Contains(got, "has renamed or disabled CONFIG, so") || strings.Contains(got, "this Redis user") {
 		t.Errorf("got %s", got)
 	}
+}
+
+// During a joint configuration, Status and Configuration show a ticket whose key nobody else can lock.
+func TestStatusOfTicketDuringChange(t *testing.T) {
+	for _, change := range [][2]string{{"a", "abc"}, {"abc", "abcde"}, {"abc", "def"}} {
+		t.Run(change[0]+" to "+change[1], func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				all := start(t, "abcdef")
+				l := all.ready(t, change[0])
+				detach(t, l, "report")
+				d := all.operator(t, change[0], schema.Settings{})
+				done := make(chan struct{})
+				go func() {
+					defer close(done)
+					all.changeFrom(t, change[0], change[1])
+				}()
+				for d.Nodes(t.Context()).Complete {
+					time.Sleep(time.Second)
+				}
+				time.Sleep(time.Second)
+				state := d.Status(t.Context(), "report").Keys[0].State
+				listed, _ := d.List(t.Context(), "")
+				holder, _ := l.Holder(t.Context(), "report")
+				_, err := l.TryLock(t.Context(), "report")
+				if d.Nodes(t.Context()).Complete {
+					t.Error("the change was over too soon")
+				}
+				if state != Held || holder.Name == "" {
+					t.Errorf("Status says %q, List has %v, Holder says %q; TryLock finds it held: %v",
+						state, keysOf(listed), holder.Name, errors.Is(err, redlock.ErrHeld))
+				}
+				<-done
+			})
+		})
+	}
+}
+
+func (all servers) changeFrom(t *testing.T, present, next string) {
+	err := all.operator(t, present, schema.Settings{}).Change(t.Context(), addrs(next), schema.Settings{}, func(Step) {})
+	if err != nil {
+		t.Error(err)
+	}
+}
+
+func keysOf(s Status) (keys []string) {
+	for _, k := range s.Keys {
+		keys = append(keys, k.Key)
+	}
+	return keys
 }

@@ -1,6 +1,7 @@
 package inspect
 
 import (
+	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -91,6 +92,86 @@ func TestFenceOfResumeInRestartWait(t *testing.T) {
 		all['a'].SetFault(memory.Cut)
 		if next, err := all.locker(t, "abc", redlock.Config{}).Resume(t.Context(), ticket); err == nil && next.Fence() <= lease.Fence() {
 			t.Errorf("got the fence %d after %d", next.Fence(), lease.Fence())
+		}
+	})
+}
+
+// useWithout creates a one-hour ticket and uses it while one node is down, as redlock lock and redlock
+// unlock do.
+func (all servers) useWithout(t *testing.T, away byte) (ticket string) {
+	t.Helper()
+	l := all.locker(t, "abc", redlock.Config{})
+	ticket = detach(t, l, "deploy")
+	all[away].SetFault(memory.Cut)
+	if _, err := l.UnlockTicket(t.Context(), ticket); err != nil {
+		t.Fatal(err)
+	}
+	_ = l.Close()
+	all[away].SetFault(memory.Healthy)
+	time.Sleep(time.Second)
+	return ticket
+}
+
+// A used ticket remains on one of three nodes, and no node loses data. The commands that are meant to
+// delete it must not revive it.
+func TestCommandsReviveNoTicket(t *testing.T) {
+	for name, then := range map[string]func(*testing.T, servers) (nodes string, more []string){
+		"two nodes restart with their data": func(t *testing.T, all servers) (string, []string) {
+			all['a'].Restart(false)
+			all['b'].Restart(false)
+			all.operator(t, "abc", usual).Diagnose(t.Context())
+			return "abc", nil
+		},
+		"another node misses the end of another ticket": func(t *testing.T, all servers) (string, []string) {
+			second := all.useWithout(t, 'b')
+			all.operator(t, "abc", usual).Diagnose(t.Context())
+			return "abc", []string{second}
+		},
+		"a node that is down is removed": func(t *testing.T, all servers) (string, []string) {
+			all['b'].SetFault(memory.Cut)
+			all.change(t, "acd", "")
+			return "acd", nil
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				all := start(t, "abcd")
+				_ = all.ready(t, "abc").Close()
+				used := all.useWithout(t, 'c')
+				nodes, more := then(t, all)
+				time.Sleep(time.Minute)
+				l := all.locker(t, nodes, redlock.Config{})
+				if _, err := l.TryLock(t.Context(), "deploy"); err != nil {
+					t.Logf("nobody holds the key: %.90s", err)
+				}
+				for i, ticket := range append(more, used) {
+					if _, err := l.Resume(t.Context(), ticket); !errors.Is(err, redlock.ErrLost) {
+						t.Errorf("used ticket %d: got %v, want ErrLost", i, err)
+					}
+				}
+			})
+		})
+	}
+}
+
+// One node missed a ticket's extension, and another has lost its data. The new ticket still works
+// because it refers to the old one, so neither is over.
+func TestDoctorLeavesATicketThatWorks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		l := all.ready(t, "abc")
+		old := detach(t, l, "deploy")
+		all['a'].SetFault(memory.Cut)
+		next, err := l.ExtendTicket(t.Context(), old, redlock.Extension{For: 2 * time.Hour})
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = l.Close()
+		all['a'].SetFault(memory.Healthy)
+		all.replace(t, "abc", 'c')
+		all.operator(t, "abc", usual).Diagnose(t.Context())
+		if _, err := all.locker(t, "abc", redlock.Config{}).Resume(t.Context(), next.Text); err != nil {
+			t.Error(err)
 		}
 	})
 }

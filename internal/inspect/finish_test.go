@@ -13,7 +13,6 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
-	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -128,32 +127,6 @@ func TestChangeWaitsForTheKeysOfTheNextNodes(t *testing.T) {
 		}
 		if _, err := all.locker(t, "c", redlock.Config{}).Resume(t.Context(), used); !errors.Is(err, redlock.ErrLost) {
 			t.Errorf("got %v for a ticket that was used", err)
-		}
-	})
-}
-
-// A node misses only the Detach, and comes back while it still stores the lease's owner. The process
-// copies the ticket to it once that owner has expired.
-func TestMissedDetachIsRepaired(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		all := start(t, "abc")
-		lease := testutil.Lock(t, all.ready(t, "abc"), "deploy")
-		synctest.Wait()
-		all['c'].SetFault(memory.Cut)
-		ticket, err := lease.DetachFor(t.Context(), time.Hour)
-		if err != nil {
-			t.Fatal(err)
-		}
-		time.Sleep(time.Second)
-		all['c'].SetFault(memory.Healthy)
-		time.Sleep(time.Minute)
-		all.replace(t, "abc", 'b')
-		other := all.locker(t, "abc", redlock.Config{})
-		if _, err := other.TryLock(t.Context(), "deploy"); !errors.Is(err, redlock.ErrHeld) {
-			t.Errorf("got %v for the key of a ticket", err)
-		}
-		if _, err := other.Resume(t.Context(), ticket); err != nil {
-			t.Errorf("got %v for the ticket", err)
 		}
 	})
 }

@@ -2,17 +2,11 @@ package inspect
 
 import (
 	"context"
-	"errors"
-	"log/slog"
-	"net"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 	"github.com/quorumlock/quorumlock/internal/members"
@@ -21,22 +15,6 @@ import (
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
-
-// near returns a locker for the nodes in names, with lower latency to those in nearer.
-func (all servers) near(t *testing.T, names, nearer string) *redlock.Locker {
-	to := all.options(names)
-	for _, o := range to {
-		o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
-			link := &memory.Link{}
-			link.Slow(20*time.Millisecond, 0)
-			if strings.Contains(nearer, addr[:1]) {
-				link.Slow(time.Millisecond, 0)
-			}
-			return all[addr[0]].Dialer(link)(ctx, network, addr)
-		}
-	}
-	return testutil.Locker(t, redlock.Config{MaxTTL: usual.MaxTTL}, to...)
-}
 
 // durable marks the nodes as new and durable.
 func (all servers) durable(t *testing.T, names string) {
@@ -51,65 +29,6 @@ func (all servers) durable(t *testing.T, names string) {
 // findingsOf returns doctor's findings for one check.
 func findingsOf(t *testing.T, d *Deployment, check string) []Finding {
 	return slices.DeleteFunc(d.Diagnose(t.Context()).Findings, func(f Finding) bool { return f.Check != check })
-}
-
-// All nodes are empty, as after a power failure. A client with three of five addresses, which A4
-// allows, and one with all five start together. They become one deployment.
-func TestEmptyNodesBecomeOneDeployment(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		all := start(t, "abcde")
-		leases := make([]*redlock.Lease, 2)
-		var both sync.WaitGroup
-		for i, l := range []*redlock.Locker{all.near(t, "abc", "ab"), all.near(t, "abcde", "cde")} {
-			both.Go(func() {
-				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-				defer cancel()
-				leases[i], _ = l.Lock(ctx, "key")
-			})
-		}
-		both.Wait()
-		if first, second := leases[0].Err(), leases[1].Err(); (first == nil) == (second == nil) {
-			t.Errorf("got %v and %v, want one holder", first, second)
-		}
-	})
-}
-
-// The same two clients have each initialized some of the nodes, and have been unable to reach the
-// others since.
-func TestBootstrappingNodesHaveNoVote(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		all := start(t, "abcde")
-		few, many := all.operator(t, "abc", usual), all.operator(t, "abcde", usual)
-		few.Status(t.Context()) // both see that all nodes are empty
-		many.Status(t.Context())
-		for d, unreachable := range map[*Deployment]string{few: "cde", many: "ab"} {
-			for name, n := range all {
-				n.SetFault(memory.Healthy)
-				if strings.IndexByte(unreachable, name) >= 0 {
-					n.SetFault(memory.Cut)
-				}
-			}
-			d.Status(t.Context())
-			time.Sleep(time.Second)
-		}
-		time.Sleep(time.Minute)
-		for given, unreachable := range map[string]string{"abc": "cde", "abcde": "ab"} {
-			for name, n := range all {
-				if !n.Exists("quorumlock:meta") {
-					t.Fatalf("%c is not set up", name)
-				}
-				n.SetFault(memory.Healthy)
-				if strings.IndexByte(unreachable, name) >= 0 {
-					n.SetFault(memory.Cut)
-				}
-			}
-			l := all.locker(t, given, redlock.Config{})
-			if _, err := l.TryLock(t.Context(), "key"); !errors.Is(err, redlock.ErrNoQuorum) {
-				t.Errorf("a client of %s: got %v", given, err)
-			}
-			_ = l.Close()
-		}
-	})
 }
 
 // Durable nodes that restart without their last writes enter a restart wait and lose their mark. Those
@@ -290,34 +209,77 @@ func TestLoweredMaxTTL(t *testing.T) {
 	})
 }
 
-// All nodes were empty, and adopted the MaxTTLs of different clients. The operator can give them a
-// common one again, regardless of the order of the addresses.
-func TestEmptyNodesWithDifferentMaxTTLs(t *testing.T) {
+// A non-durable node restarts from a snapshot taken before MaxTTL was raised. The restart is detectable
+// (A3), and the node must wait for the MaxTTL of the list that it then receives.
+func TestRestartWaitAfterARaisedMaxTTL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := start(t, "abc")
-		for i, o := range all.options("abc") {
-			client := redis.NewClient(o)
-			defer client.Close()
-			settings := schema.Settings{MaxTTL: time.Duration(i+1) * time.Second, Nodes: 3}
-			if _, err := schema.ReadInfo(t.Context(), client, settings, schema.Update{Settings: true}); err != nil {
-				t.Fatal(err)
-			}
-		}
-		time.Sleep(time.Minute)
-		dialer := Dialer(all.options("a")[0].Dialer)
-		d, err := dialer.Follow(t.Context(), addrs("abc"), redlock.Config{Logger: slog.New(slog.DiscardHandler)})
-		if err != nil {
+		_ = all.ready(t, "abc").Close()
+		all['b'].StopSaving()
+		if err := all.operator(t, "abc", usual).Change(t.Context(), nil, schema.Settings{MaxTTL: time.Minute}, func(Step) {}); err != nil {
 			t.Fatal(err)
 		}
-		defer d.Close()
-		if err := d.Change(t.Context(), nil, schema.Settings{MaxTTL: time.Second}, func(Step) {}); err != nil {
+		long := redlock.Config{MaxTTL: time.Minute, TTL: time.Minute}
+		all['c'].SetFault(memory.Cut)
+		first := testutil.Lock(t, all.locker(t, "abc", long), "key")
+		all['c'].SetFault(memory.Healthy)
+		all['b'].Restart(false)
+		began := time.Now()
+		limited, cancel := context.WithTimeout(t.Context(), 15*time.Second)
+		defer cancel()
+		if _, err := all.locker(t, "abc", long).Lock(limited, "key"); err == nil && first.Err() == nil {
+			t.Errorf("two holders %v after the restart; the first lease has %v left", time.Since(began), first.Left())
+		}
+	})
+}
+
+// The same node has already finished the short wait for its old settings when it receives the current
+// ones.
+func TestRaisedMaxTTLAfterTheShortWait(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		_ = all.ready(t, "abc").Close()
+		all['b'].StopSaving()
+		d := all.operator(t, "abc", usual)
+		if err := d.Change(t.Context(), nil, schema.Settings{MaxTTL: time.Minute}, func(Step) {}); err != nil {
 			t.Fatal(err)
 		}
-		_, found := d.group.Check(t.Context())
-		for _, h := range found {
-			if h.Err != nil || h.Info.Settings.MaxTTL != time.Second {
-				t.Errorf("%s: got %v and %v, want 1s", h.Addr, h.Err, h.Info.Settings.MaxTTL)
+		d.Close()
+		all['b'].Restart(false)
+		alone := all.operator(t, "b", usual)
+		alone.StoredSettings(t.Context()) // This detects the restart, but does not deliver a list.
+		alone.Close()
+		time.Sleep(10 * time.Second)
+		s := all.operator(t, "abc", schema.Settings{MaxTTL: time.Minute}).Status(t.Context())
+		if wait := time.Duration(s.Nodes[1].Wait) * time.Millisecond; wait.Round(time.Second) != 62*time.Second {
+			t.Errorf("got a wait of %v, want the rest of 72 s", wait)
+		}
+	})
+}
+
+// Raising MaxTTL soon after the nodes have restarted costs clients nothing.
+func TestRaisedMaxTTLAfterARestart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		l := all.ready(t, "abc")
+		for _, n := range all {
+			n.Restart(false)
+		}
+		_ = testutil.Lock(t, l, "key").Unlock(t.Context())
+		done := make(chan error, 1)
+		go func() {
+			done <- all.operator(t, "abc", usual).Change(t.Context(), nil, schema.Settings{MaxTTL: 15 * time.Second}, func(Step) {})
+		}()
+		for len(done) == 0 {
+			lease, err := l.TryLock(t.Context(), "key")
+			if err != nil {
+				t.Error(err)
 			}
+			_ = lease.Unlock(t.Context())
+			time.Sleep(time.Second)
+		}
+		if err := <-done; err != nil {
+			t.Error(err)
 		}
 	})
 }

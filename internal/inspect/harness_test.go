@@ -2,9 +2,12 @@ package inspect
 
 import (
 	"context"
+	"net"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/alicebob/miniredis/v2/server"
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
@@ -49,4 +52,29 @@ func (g *groups) set(replicas int, to ...string) error {
 	ctx, cancel := context.WithTimeout(g.Context(), time.Minute)
 	defer cancel()
 	return g.operator().Change(ctx, to, schema.Settings{Replicas: replicas}, func(s Step) { g.Log(s.Text) })
+}
+
+// watched calls before with the data that is about to be written.
+type watched struct {
+	net.Conn
+	before func([]byte)
+}
+
+func (w watched) Write(p []byte) (int, error) {
+	w.before(p)
+	return w.Conn.Write(p)
+}
+
+// scriptsIn returns the number of script calls and of connections that a node receives within d.
+func scriptsIn(n *memory.Node, d time.Duration) (scripts int64, connections int) {
+	var count atomic.Int64
+	n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+		if cmd == "EVAL" || cmd == "EVALSHA" {
+			count.Add(1)
+		}
+		return n.Answer(c, cmd, args...)
+	})
+	before := n.TotalConnectionCount()
+	time.Sleep(d)
+	return count.Load(), n.TotalConnectionCount() - before
 }

@@ -1,0 +1,76 @@
+package inspect
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"net"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// A forced unlock that arrives after the key has a new holder does not affect that holder.
+func TestLateForce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "a")
+		l := all.ready(t, "a")
+		stuck := testutil.Lock(t, l, "deploy")
+		late, options := &memory.Link{}, all.options("a")
+		options[0].Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			conn, err := all['a'].Dialer(late)(ctx, network, addr)
+			return watched{conn, func(p []byte) {
+				if bytes.Contains(p, []byte("by force by ops")) && bytes.Contains(p, []byte(stuck.Owner())) {
+					late.SetFault(memory.Hung)
+				}
+			}}, err
+		}
+		d := To(options, redlock.Config{MaxTTL: usual.MaxTTL}, nil)
+		if _, ended := d.Force(t.Context(), "deploy", "ops"); ended {
+			t.Fatal("the request was not held back")
+		}
+		d.Close()
+		_ = stuck.Unlock(t.Context())
+		ticket := detach(t, l, "deploy")
+		late.SetFault(memory.Healthy)
+		time.Sleep(time.Minute)
+		if _, err := l.Resume(t.Context(), ticket); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// A forced unlock works on a node that is out of memory.
+func TestForceWithFullMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		detach(t, all.ready(t, "abc"), "deploy")
+		synctest.Wait()
+		for _, n := range all {
+			n.SetFull(true)
+		}
+		if k, ended := all.operator(t, "abc", usual).Force(t.Context(), "deploy", "ops"); !ended {
+			t.Errorf("got %+v", k)
+		}
+	})
+}
+
+// After a forced unlock, nobody acquires the key while its holder still considers the lease valid (R1).
+func TestForceWaitsForTheHolder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := start(t, "abc")
+		lease := testutil.Lock(t, all.ready(t, "abc"), "key")
+		synctest.Wait()
+		if k, ended := all.operator(t, "abc", usual).Force(t.Context(), "key", "ops"); !ended {
+			t.Fatalf("got %+v", k)
+		}
+		testutil.Lock(t, all.locker(t, "abc", redlock.Config{}), "key")
+		if err := lease.Err(); !errors.Is(err, redlock.ErrLost) {
+			t.Errorf("another client has the key, and its first holder has got %v", err)
+		}
+	})
+}

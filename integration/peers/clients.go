@@ -53,6 +53,11 @@ var clients = []client{
 		start: startRedis,
 	},
 	{
+		Name:  benchrun.QuietRedsync,
+		Note:  "the same with go-redis's `DisableIdentity` set and its maintenance notifications disabled.",
+		start: startRedis,
+	},
+	{
 		Name:  "redsync over rueidis",
 		Note:  "redsync with its adapter for rueidis, which pipelines the commands of all callers.",
 		start: startRedis,

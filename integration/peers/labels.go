@@ -38,6 +38,11 @@ var labels = map[string]string{
 	"hand-over ms":     "Handoff (ms)",
 	"smallest share %": "Smallest share (%)",
 
+	"first trips": "Round trips",
+	"first ms":    "Time to lock (ms)",
+	"first KB":    "Sent to lock and unlock (KB)",
+	"idle KB":     "Sent per minute (KB)",
+
 	"wait ÷ hold":              "Longest wait vs. longest hold",
 	"writer's longest wait ms": "Writer's longest wait (ms)",
 	"readers' longest hold ms": "Readers' longest hold (ms)",

@@ -54,6 +54,9 @@ func (r result) Of(client, column string) string {
 	if len(values) > 0 && slices.Contains(failureCounts, column) {
 		return count(slices.Max(values))
 	}
+	if len(values) > 0 && name == "first trips" { // a whole number
+		return fmt.Sprint(median(values))
+	}
 	if len(values) > 0 {
 		return digits(median(values))
 	}

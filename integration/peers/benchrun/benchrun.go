@@ -29,6 +29,7 @@ const (
 	Member             // shares keys using Spread, and replies to each [Order] with a [Report]
 	Fleet              // simulates many processes, and sends a [FleetResult]
 	Stall              // simulates many processes whose servers stall, and sends a [Recovery]
+	First              // takes the first lock of a process, and sends how long that took
 )
 
 // Task describes what one process does in a run.
@@ -49,7 +50,7 @@ type Task struct {
 	For     time.Duration
 	Profile string // file name prefix for CPU profiles; empty disables profiling
 
-	FleetSpec // used by the Fleet and Stall kinds
+	FleetSpec // used by the Fleet, Stall and First kinds
 }
 
 // Work is the main function of a worker process. It exchanges JSON messages, the first of which is the
@@ -71,6 +72,8 @@ func Work(ctx context.Context, input io.Reader, output io.Writer) error {
 		return t.workFleet(ctx, in, out)
 	case t.Kind == Stall:
 		return t.workStall(ctx, in, out)
+	case t.Kind == First:
+		return t.workFirst(ctx, in, out)
 	case t.Client == RawSockets:
 		return t.workRaw(in, out)
 	}

@@ -19,6 +19,7 @@ var clients = map[string]func(context.Context, Task) (Lock, error){
 	"Plain":                openOurs(redlock.Plain),
 	"RLock":                openReader,
 	"redsync":              openRedsync,
+	QuietRedsync:           func(_ context.Context, t Task) (Lock, error) { return t.openRedsyncProcess(nil) },
 	"redsync over rueidis": openRedsyncRueidis,
 	"rueidislock":          openRueidislock,
 	"PostgreSQL advisory":  openAdvisory,

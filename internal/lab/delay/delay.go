@@ -21,6 +21,7 @@ import (
 type Proxy struct {
 	addr     string
 	oneWay   atomic.Int64 // the delay in nanoseconds
+	sent     atomic.Int64 // see TakeSent
 	inFlight chan packet
 	cancel   context.CancelFunc
 	running  sync.WaitGroup
@@ -36,16 +37,10 @@ type packet struct {
 // Start puts a proxy in front of a Redis server that needs no password, so that a PING takes about
 // roundTrip in total. The proxy runs until Close.
 func Start(server string, roundTrip time.Duration) (*Proxy, error) {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	p, err := StartUncalibrated(server, 0)
 	if err != nil {
 		return nil, err
 	}
-
-	ctx, cancel := context.WithCancel(context.Background())
-	context.AfterFunc(ctx, func() { _ = listener.Close() })
-	p := &Proxy{addr: listener.Addr().String(), inFlight: make(chan packet, 4096), cancel: cancel}
-	p.running.Go(func() { p.deliver(ctx) })
-	p.running.Go(func() { p.accept(ctx, listener, server) })
 
 	overhead, err := p.RoundTrip()
 	if err != nil {
@@ -56,6 +51,25 @@ func Start(server string, roundTrip time.Duration) (*Proxy, error) {
 	p.oneWay.Store(int64(roundTrip-min(overhead, roundTrip/2)) / 2)
 	return p, nil
 }
+
+// StartUncalibrated is like Start, but adds all of roundTrip. It sends no PING, so the server may use TLS.
+func StartUncalibrated(server string, roundTrip time.Duration) (*Proxy, error) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		return nil, err
+	}
+
+	ctx, cancel := context.WithCancel(context.Background())
+	context.AfterFunc(ctx, func() { _ = listener.Close() })
+	p := &Proxy{addr: listener.Addr().String(), inFlight: make(chan packet, 4096), cancel: cancel}
+	p.oneWay.Store(int64(roundTrip / 2))
+	p.running.Go(func() { p.deliver(ctx) })
+	p.running.Go(func() { p.accept(ctx, listener, server) })
+	return p, nil
+}
+
+// TakeSent returns how many bytes the clients have sent since the previous call.
+func (p *Proxy) TakeSent() int64 { return p.sent.Swap(0) }
 
 // Addr returns the address that clients dial.
 func (p *Proxy) Addr() string { return p.addr }
@@ -121,16 +135,18 @@ func (p *Proxy) relay(ctx context.Context, client, server net.Conn) {
 	defer stop()
 
 	var replies sync.WaitGroup
-	replies.Go(func() { p.read(ctx, server, client) })
-	p.read(ctx, client, server)
+	replies.Go(func() { p.read(ctx, server, client, new(atomic.Int64)) })
+	p.read(ctx, client, server, &p.sent)
 	replies.Wait()
 }
 
-// read queues the data from one connection for delivery to the other, until the first is closed.
-func (p *Proxy) read(ctx context.Context, from, to net.Conn) {
+// read queues the data from one connection for delivery to the other, until the first is closed. It adds
+// the number of bytes to total.
+func (p *Proxy) read(ctx context.Context, from, to net.Conn, total *atomic.Int64) {
 	buffer := make([]byte, 1<<16)
 	for {
 		n, _ := from.Read(buffer) // n is 0 after an error
+		total.Add(int64(n))
 		due := time.Now().Add(time.Duration(p.oneWay.Load()))
 		select {
 		case p.inFlight <- packet{data: bytes.Clone(buffer[:n]), to: to, due: due}:

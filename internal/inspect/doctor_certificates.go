@@ -114,7 +114,8 @@ func (d *Deployment) peersOf(ctx context.Context, n Node, surveys []groupSurvey)
 	case access.BySentinel(n.Addr):
 		for _, g := range surveys {
 			if n.Addr == access.SentinelName(g.group.Name) {
-				add(peer{node: n.Addr, role: "Sentinel", isDialed: true}, g.sentinelAddrs()...)
+				add(peer{node: n.Addr, role: "Sentinel", isDialed: true}, g.group.Sentinels...)
+				add(peer{node: n.Addr, role: "Sentinel"}, g.otherSentinels()...)
 				add(peer{node: n.Addr, role: "server", isDialed: true}, g.serverAddrs()...)
 			}
 		}
@@ -145,11 +146,18 @@ func (d *Deployment) givenAddr(n Node) (first string) {
 	return first
 }
 
-// sentinelAddrs returns the addresses of the group's Sentinels. It includes those that have not responded, because
-// their certificates may be the reason.
-func (g groupSurvey) sentinelAddrs() (addrs []string) {
-	for _, v := range slices.Concat(g.Views, g.Silent) {
-		addrs = append(addrs, v.Addr)
+// otherSentinels returns the addresses of the Sentinels that the given ones know. It includes those that they cannot
+// reach, because a certificate may be the reason.
+func (g groupSurvey) otherSentinels() (addrs []string) {
+	for _, v := range g.Views {
+		for _, other := range v.Peers {
+			isGiven := func(v sentinel.View) bool {
+				return v.ID == other["runid"] && slices.Contains(g.group.Sentinels, v.Addr)
+			}
+			if !slices.ContainsFunc(g.Views, isGiven) { // It may have been given under another name.
+				addrs = append(addrs, other.Addr())
+			}
+		}
 	}
 	return addrs
 }

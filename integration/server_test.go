@@ -100,6 +100,13 @@ func TestUserWithTheRulesOfTheError(t *testing.T) {
 	}
 	unlock(t, lease)
 	unlock(t, <-next)
+
+	// Redis rejects a key pattern after ~*, so the error says to leave it out.
+	wantErr(t, err, redlock.ErrNoQuorum, "if the user has ~*, leave out both key patterns")
+	isKeyPattern := func(rule any) bool { return strings.HasPrefix(rule.(string), "~") }
+	set(append([]any{"~*"}, slices.DeleteFunc(rules, isKeyPattern)...)...)
+	unlock(t, lock(t, dial(t, addrs, usual), "nightly"))
+
 	for _, addr := range []string{"redis://other@" + c.Addrs()[0], "unix://:other@" + socket} {
 		unlock(t, lock(t, dial(t, []string{addr}, usual), "orders/1"))
 	}

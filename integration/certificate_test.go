@@ -27,10 +27,13 @@ func newAuthority(t *testing.T) authority {
 	return authority{Certificate: sign(t, own, nil), lifetime: time.Hour}
 }
 
-// issue writes a new certificate for localhost to path.crt, and its key to path.key.
+// issue writes a new certificate for localhost and the machines' loopback addresses to path.crt, and its key to path.key.
 func (a authority) issue(t *testing.T, path string) tls.Certificate {
 	t.Helper()
-	names := &x509.Certificate{DNSNames: []string{"localhost"}, IPAddresses: []net.IP{{127, 0, 0, 1}}, NotAfter: time.Now().Add(a.lifetime)}
+	names := &x509.Certificate{DNSNames: []string{"localhost"}, NotAfter: time.Now().Add(a.lifetime)}
+	for last := range byte(8) {
+		names.IPAddresses = append(names.IPAddresses, net.IP{127, 0, 0, 1 + last})
+	}
 	issued := sign(t, names, &a.Certificate)
 	key, err := x509.MarshalPKCS8PrivateKey(issued.PrivateKey)
 	if err != nil {

@@ -18,6 +18,8 @@ import (
 // clients holds the processes that keep locking at a site while its nodes are being operated on.
 type clients struct {
 	processes [2]*process
+	idle      *redlock.Locker // locks when it starts, and then only for wantIdleLock; nil unless hasIdle is set
+	hasIdle   bool
 	history   history.History
 	leases    sync.Map // the latest lease on each key
 	left      int      // number of attempts by leaveKeys
@@ -63,12 +65,43 @@ func (s *site) restartClients() {
 		s.clients.processes[i] = p
 		p.wantLock()
 	}
+
+	if s.clients.hasIdle {
+		s.stopIdleClient()
+		s.clients.idle = dial(s.t, s.urls(), s.config)
+		s.wantIdleLock()
+	}
 }
 
 func (s *site) stopClients() {
 	for _, p := range s.clients.processes {
 		p.end()
 	}
+	s.stopIdleClient()
+}
+
+func (s *site) stopIdleClient() {
+	if s.clients.idle != nil {
+		_ = s.clients.idle.Close() // may report nodes that are down
+	}
+}
+
+// wantIdleLock checks that a single call of the idle client gets a lock.
+func (s *site) wantIdleLock() {
+	s.t.Helper()
+	ctx, cancel := context.WithTimeout(s.t.Context(), patience)
+	defer cancel()
+	lease, err := s.clients.idle.Lock(ctx, "orders/idle")
+	if err != nil {
+		s.t.Fatalf("the idle client: %v", err)
+	}
+	_ = lease.Unlock(ctx) // A short lease may be lost on a busy machine.
+}
+
+// wantNewcomerLock checks that a process that starts now, with the clients' credentials, gets a lock.
+func (s *site) wantNewcomerLock() {
+	s.t.Helper()
+	s.exits(0, asLocks+"redlock run --wait 1m orders/newcomer -- true")
 }
 
 func (p *process) end() {

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"path/filepath"
 	"regexp"
 	"runtime"
 	"slices"
@@ -82,6 +83,62 @@ func TestDeployCluster(t *testing.T) {
 	s.judge()
 }
 
+// A server starts from a sample file with each edit that the text suggests, and the clients' user can then lock.
+// The cluster's file has no key pattern to edit.
+func TestEditedSampleFiles(t *testing.T) {
+	t.Parallel()
+	allKeys := regexp.MustCompile("Replace `([^`]*)`[^.]* with `~\\*`").FindStringSubmatch(read(t, mastersPage))
+	if allKeys == nil {
+		t.Fatal("the manual does not say how to allow all keys")
+	}
+
+	for _, c := range []struct {
+		name    string
+		edit    func(*site)
+		command string
+	}{
+		{"all keys", func(s *site) { s.edit(allKeys[1], "~*") }, "redlock run nightly -- true"},
+		{"two prefixes", func(s *site) { s.edit("~orders/*", "~jobs/* ~carts/*") }, "redlock run carts/1 -- true"},
+		{
+			"no client certificates",
+			func(s *site) {
+				s.useTLS()
+				s.tlsConf = strings.Replace(s.tlsConf, "tls-auth-clients yes", "tls-auth-clients no", 1)
+			},
+			"REDLOCK_TLS_CERT= REDLOCK_TLS_KEY= redlock run orders/42 -- true",
+		},
+	} {
+		for _, page := range []string{mastersPage, sentinelPage} {
+			t.Run(c.name+" in "+filepath.Base(page), func(t *testing.T) {
+				s := newSite(t)
+				s.conf = firstBlock(t, page, "conf")
+				c.edit(s)
+				s.nodes = s.machines[:1]
+				startEmpty(s.nodes...)
+				s.exits(0, "redlock init")
+				s.exits(0, asLocks+c.command)
+			})
+		}
+	}
+}
+
+// Servers that are in use grant a lock once the manual's command has returned, and keep another library's.
+func TestServersInUse(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.setMaxTTL(shortTTL)
+	s.nodes = s.machines[:3]
+	startEmpty(s.nodes...)
+	for _, n := range s.nodes {
+		n.must("SET", "orders/theirs", "owner", "NX", "PX", time.Hour.Milliseconds())
+	}
+
+	_, section, _ := strings.Cut(read(t, mastersPage), "\n## Servers that are already in use\n")
+	s.wantOutput(s.exits(0, blocks(section, "sh")[0]), "ends by itself")
+	s.wantNewcomerLock()
+	s.exits(75, "redlock run --no-wait orders/theirs -- true")
+}
+
 func (s *site) setUpSentinel() {
 	s.t.Helper()
 	text := read(s.t, sentinelPage)
@@ -149,6 +206,11 @@ func (s *site) finishSetUp(text, commands string) {
 	if *fullRestart {
 		s.maxTTL = redlock.DefaultMaxTTL
 	}
+	isPlain := s.config.Mode == redlock.Plain
+	if isPlain {
+		s.wantOutput(read(s.t, mastersPage), "skip `init`, don't set `Replicas` or `REDLOCK_REPLICAS`")
+		commands = regexp.MustCompile(`redlock init .*`).ReplaceAllString(commands, "")
+	}
 	output := s.exits(0, commands)
 	s.wantOutput(output, "grants locks at 127.0.0.")
 	s.wantOutput(output, "problems: 0")
@@ -162,8 +224,10 @@ func (s *site) finishSetUp(text, commands string) {
 	for _, part := range regexp.MustCompile(`"(.*)"`).FindAllStringSubmatch(program, -1) {
 		address += own(part[1])
 	}
-	s.given = []string{address}
-	s.config.Replicas, _ = strconv.Atoi(regexp.MustCompile(`Replicas: (\d+)`).FindStringSubmatch(program)[1])
+	s.given = []string{s.secured(address)}
+	if !isPlain {
+		s.config.Replicas, _ = strconv.Atoi(regexp.MustCompile(`Replicas: (\d+)`).FindStringSubmatch(program)[1])
+	}
 	s.restartClients()
 }
 

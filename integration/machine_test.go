@@ -78,13 +78,7 @@ func addresses(machines []*machine) string {
 }
 
 // cli returns the redis-cli arguments that follow -h to connect to this machine.
-func (m *machine) cli() string {
-	flags := m.host + " -p " + strconv.Itoa(m.port)
-	if m.site.signer != nil {
-		flags += " --tls --cacert ca.crt --cert client.crt --key client.key"
-	}
-	return flags
-}
+func (m *machine) cli() string { return m.host + " -p " + strconv.Itoa(m.port) }
 
 // conf returns the site's redis.conf, plus this server's address and directory settings.
 func (m *machine) conf() string {
@@ -99,14 +93,8 @@ func (m *machine) conf() string {
 	if s.signer == nil {
 		return strings.Join(append(lines, fmt.Sprint("port ", m.port)), "\n")
 	}
-	lines = append(lines,
-		"port 0",
-		fmt.Sprint("tls-port ", m.port),
-		"tls-cert-file "+s.path("node.crt"),
-		"tls-key-file "+s.path("node.key"),
-		"tls-ca-cert-file "+s.path("ca.crt"),
-	)
-	return strings.Join(lines, "\n")
+	own := strings.NewReplacer("tls-port 6379", fmt.Sprint("tls-port ", m.port), "/etc/redis/", s.dir+"/")
+	return strings.Join(append(lines, own.Replace(s.tlsConf)), "\n")
 }
 
 // startEmpty starts servers without data.
@@ -151,8 +139,17 @@ func boot(machines ...*machine) {
 		if m.isSentinel {
 			probe = "PING"
 		}
-		m.site.await(m.addr(), func() error { return m.do(probe).Err() })
+		m.site.await(m.addr(), func() error { return m.withLog(m.do(probe).Err()) })
 	}
+}
+
+// withLog adds the end of the server's log to an error, unless that is nil.
+func (m *machine) withLog(err error) error {
+	if err == nil {
+		return nil
+	}
+	log, _ := os.ReadFile(filepath.Join(m.dir, "log")) // A server that rejects its redis.conf writes none.
+	return fmt.Errorf("%w\n%s", err, log[max(0, len(log)-2000):])
 }
 
 // giveClocks lets the test set the clocks of servers that start from now on.
@@ -169,7 +166,11 @@ func (s *site) giveClocks(machines ...*machine) {
 // takePlace moves the server of spare to the address of m, whose own server must have stopped listening.
 // The two values are swapped, so m describes the new server afterward.
 func takePlace(spare, m *machine) {
-	spare.must("CONFIG", "SET", "port", m.port)
+	setting := "port"
+	if m.site.signer != nil {
+		setting = "tls-port"
+	}
+	spare.must("CONFIG", "SET", setting, m.port)
 	spare.port, m.port = m.port, spare.port
 	*m, *spare = *spare, *m
 }

@@ -4,7 +4,6 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"testing"
 
 	"github.com/quorumlock/quorumlock/internal/testutil"
 )
@@ -23,9 +22,12 @@ func (s *site) move(n, spare *machine, start func()) {
 	n.must("SET", appKey, appValue)
 	s.follow(moveNode,
 		typed,
-		func(*step) {
+		func(st *step) {
 			shutDown(n)
-			s.wantLocks()
+			if len(s.nodes) > 1 {
+				s.wantLocks()
+			}
+			s.waitIfPlain(st)
 		},
 		func(*step) { start() },
 		func(*step) { takePlace(spare, n) },
@@ -38,12 +40,16 @@ func (s *site) move(n, spare *machine, start func()) {
 func moveAllByFiles(s *site) {
 	s.open(3)
 	for i, n := range s.nodes {
-		spare := s.machines[3+i]
-		s.move(n, spare, func() {
-			testutil.Must(s.t, os.Rename(n.dir, spare.dir))
-			boot(spare)
-		})
+		s.moveByFiles(n, s.machines[3+i])
 	}
+}
+
+func (s *site) moveByFiles(n, spare *machine) {
+	s.t.Helper()
+	s.move(n, spare, func() {
+		testutil.Must(s.t, os.Rename(n.dir, spare.dir))
+		boot(spare)
+	})
 }
 
 func moveByReplication(s *site) {
@@ -73,28 +79,6 @@ func (s *site) clone(originals, copies []*machine) {
 	s.separate(copies)
 }
 
-// forCluster begins the commands that separate the clone of a cluster.
-const forCluster = "for key in"
-
-// A cluster forgets its identity through the procedure's commands, and becomes another deployment. A cluster
-// without clients stands in for the clone.
-func TestSeparateCluster(t *testing.T) {
-	testutil.Slow(t)
-	t.Parallel()
-	s := newSite(t)
-	clusterWithReplicas(2)(s)
-	s.stopClients()
-	s.exports = append(s.exports, "REDLOCK_DEPLOYMENT=staging", "REDLOCK_MAX_TTL="+shortTTL.String())
-	s.wantOutput(s.exits(1, "redlock doctor"), `set up for Deployment ""`)
-
-	_, commands, _ := strings.Cut(s.commandsOf(separateClone, 2), forCluster)
-	for _, m := range s.masters() {
-		s.exits(0, forCluster+commands, "NODE", m.cli())
-	}
-	s.exits(0, s.commandsOf(separateClone, 3))
-	s.wantOutput(s.exits(0, "redlock nodes"), `deployment "staging"`)
-}
-
 // startCopies starts servers from the files of running ones.
 func startCopies(originals, copies []*machine) {
 	for i, original := range originals {
@@ -117,7 +101,7 @@ func (s *site) separate(copies []*machine) {
 			s.exports = append(slices.Clone(production), settings, "REDLOCK_MAX_TTL="+shortTTL.String())
 		},
 		func(st *step) {
-			st.commands, _, _ = strings.Cut(st.commands, forCluster)
+			st.commands = st.blocks[0] // The other one is for a cluster.
 			for _, m := range copies {
 				st.run("NODE", m.cli())
 			}

@@ -480,6 +480,9 @@ func (s *site) otherProgram() redis.UniversalClient {
 		options.Addrs, options.MasterName = strings.Split(addresses(sentinels), ","), "main"
 		options.SentinelUsername, options.SentinelPassword = options.Username, options.Password
 	}
+	if s.signer != nil {
+		options.TLSConfig = s.clientTLS()
+	}
 	return redis.NewUniversalClient(options)
 }
 

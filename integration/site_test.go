@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -20,8 +21,11 @@ import (
 )
 
 const (
+	// speedUp is the factor by which the manual's durations are shortened. They share it, so that a step
+	// that waits too briefly for the manual's MaxTTL does so here too.
+	speedUp = 5
 	// shortTTL replaces the manual's MaxTTL of 10s.
-	shortTTL = 2 * time.Second
+	shortTTL = 10 * time.Second / speedUp
 	// patience is the timeout for operations that take seconds on an idle machine.
 	patience = 2 * time.Minute
 )
@@ -39,7 +43,9 @@ type site struct {
 	grouped  []*machine // the servers and Sentinels of a group or a cluster, if the site has one
 	given    []string   // the clients' address for that group or cluster
 	signer   *authority // nil without TLS
+	tlsConf  string     // the lines that the manual adds for TLS
 
+	retired  []string // former passwords of the clients
 	maxTTL   time.Duration
 	program  string   // path of the redlock binary
 	exports  []string // NAME=VALUE, in addition to the variables that the manual sets
@@ -137,7 +143,14 @@ func (s *site) useTLS() {
 	trust(s.t, s.path("ca.crt"), signer)
 	signer.issue(s.t, s.path("node"))
 	signer.issue(s.t, s.path("client"))
-	s.exports = append(s.exports, "REDLOCK_TLS=1", "REDLOCK_TLS_CA=ca.crt", "REDLOCK_TLS_CERT=client.crt", "REDLOCK_TLS_KEY=client.key")
+	s.tlsConf = blocks(read(s.t, mastersPage), "conf")[1]
+}
+
+// withTLS returns a script with the changes that the manual asks for if the servers require TLS.
+func withTLS(script string) string {
+	const variables = "export REDLOCK_TLS=1 REDLOCK_TLS_CA=ca.crt REDLOCK_TLS_CERT=client.crt REDLOCK_TLS_KEY=client.key\n"
+	const cli = "redis-cli --tls --cacert ca.crt --cert client.crt --key client.key "
+	return variables + strings.NewReplacer("redis://", "rediss://", "redis-cli ", cli).Replace(script)
 }
 
 // edit replaces text in every machine's redis.conf. It takes effect when a server next starts.
@@ -155,6 +168,9 @@ const (
 	fiveNodes  = threeNodes + ",10.0.0.4,10.0.0.5"
 )
 
+// exportReplicas matches the command that the manual says to leave out in Plain mode.
+var exportReplicas = regexp.MustCompile(`export REDLOCK_REPLICAS=\d*`)
+
 // shell returns a shell that runs the opening block of operations.md and then commands. It applies the
 // given replacement pairs, and substitutes the manual's addresses, paths and durations.
 func (s *site) shell(ctx context.Context, commands string, pairs ...string) *exec.Cmd {
@@ -163,9 +179,8 @@ func (s *site) shell(ctx context.Context, commands string, pairs ...string) *exe
 		"/etc/redlock/", s.dir+"/",
 		"/etc/redis/", s.dir+"/",
 		"--max-ttl 10s", "--max-ttl "+s.maxTTL.String(),
-		"sleep 10", fmt.Sprint("sleep ", s.maxTTL.Seconds()),
-		"sleep 5", "sleep 0.5",
 	)
+	pairs = append(pairs, shorterSleeps(commands)...)
 	pairs = append(pairs, s.groupedNames()...)
 	for i, m := range s.machines {
 		name := "10.0.0." + strconv.Itoa(i+1)
@@ -179,6 +194,12 @@ func (s *site) shell(ctx context.Context, commands string, pairs ...string) *exe
 	// A busy machine needs longer timeouts.
 	script += `redlock() { verb=$1; shift; "$program" "$verb" --node-timeout=5s ` + s.flags + ` "$@"; }` + "\n"
 	script += strings.NewReplacer(pairs...).Replace(commands)
+	if strings.Contains(s.flags, "--plain") {
+		script = exportReplicas.ReplaceAllString(script, "")
+	}
+	if s.signer != nil {
+		script = withTLS(script)
+	}
 
 	cmd := exec.CommandContext(ctx, "sh", "-ec", script)
 	cmd.Dir = s.dir
@@ -186,6 +207,20 @@ func (s *site) shell(ctx context.Context, commands string, pairs ...string) *exe
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	return cmd
+}
+
+// sleep matches a pause of whole seconds, and a manual failover that precedes it.
+var sleep = regexp.MustCompile(`(FAILOVER && )?sleep (\d+)[;\s]`)
+
+// shorterSleeps returns replacement pairs that divide the pauses in commands by speedUp. A pause of a second
+// only paces a loop, and one after CLUSTER FAILOVER outlasts a timeout that Redis fixes, so those are kept.
+func shorterSleeps(commands string) (pairs []string) {
+	for _, match := range sleep.FindAllStringSubmatch(commands, -1) {
+		if seconds, _ := strconv.ParseFloat(match[2], 64); seconds > 1 && match[1] == "" {
+			pairs = append(pairs, match[0], strings.Replace(match[0], match[2], fmt.Sprint(seconds/speedUp), 1))
+		}
+	}
+	return pairs
 }
 
 // try runs commands in the shell, and returns their output and their exit code.
@@ -242,11 +277,15 @@ func (s *site) await(what string, check func() error) {
 
 // url returns a node's address with the credentials of the "locks" user.
 func (s *site) url(m *machine) string {
-	url := "://locks@" + m.addr() + "/" + strconv.Itoa(s.database) + "?password_file=" + s.path("password")
+	return s.secured("redis://locks@" + m.addr() + "/" + strconv.Itoa(s.database) + "?password_file=" + s.path("password"))
+}
+
+// secured adds the site's TLS settings, if any, to an address that has parameters.
+func (s *site) secured(url string) string {
 	if s.signer == nil {
-		return "redis" + url
+		return url
 	}
-	return "rediss" + url + "&tls_ca=" + s.path("ca.crt") + "&tls_cert=" + s.path("client.crt") + "&tls_key=" + s.path("client.key")
+	return strings.Replace(url, "redis://", "rediss://", 1) + "&tls_ca=" + s.path("ca.crt") + "&tls_cert=" + s.path("client.crt") + "&tls_key=" + s.path("client.key")
 }
 
 func (s *site) urls() []string {
@@ -255,6 +294,14 @@ func (s *site) urls() []string {
 		all = append(all, s.url(n))
 	}
 	return all
+}
+
+// all returns the servers and Sentinels that are in use.
+func (s *site) all() []*machine {
+	if s.given != nil {
+		return s.grouped
+	}
+	return s.nodes
 }
 
 // wantMaxTTL checks the MaxTTL stored on the nodes.

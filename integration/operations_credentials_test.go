@@ -1,0 +1,259 @@
+package main
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file runs the procedures that renew passwords and certificates, on any setup.
+
+const (
+	renewPassword     = "Renew a password"
+	renewCertificates = "Renew certificates"
+	replaceAuthority  = "Replace the certificate authority"
+)
+
+// reconnect closes the clients' connections, and waits until the clients lock again.
+func (s *site) reconnect() {
+	s.t.Helper()
+	for _, m := range s.all() {
+		m.must("CLIENT", "KILL", "USER", "locks")
+	}
+	s.wantLocks()
+}
+
+// The nodes have the default MaxTTL, as they do after the commands of deploy.md.
+func renewPasswordOfMasters(s *site) {
+	s.maxTTL = redlock.DefaultMaxTTL / speedUp
+	s.open(3)
+	s.renewPassword()
+}
+
+// renewPassword follows the procedure. One idle client has a password file of its own, and is overlooked in step 2.
+// Servers that keep their own redis.conf save the change themselves. That of the others is edited.
+func (s *site) renewPassword() {
+	const password = "n3w>pa$$w<rd"
+	write(s.t, s.path("old"), "PASSWORD\n")
+	write(s.t, s.path("new"), password+"\n")
+	var urls []string
+	for _, url := range s.urls() {
+		urls = append(urls, strings.ReplaceAll(url, s.path("password"), s.path("old")))
+	}
+	overlooked := dial(s.t, urls, s.config)
+	var held []*redlock.Lease
+	untested := s.all() // These still have the old password after step 4.
+
+	s.follow(renewPassword,
+		func(st *step) {
+			everywhere(st)
+			s.edit(" >PASSWORD ", " >PASSWORD >"+password+" ")
+			s.reconnect()
+		},
+		func(*step) {
+			write(s.t, s.path("password"), password+"\n")
+			s.wantNewcomerLock()
+			s.reconnect()
+		},
+		func(st *step) {
+			before := strings.Fields(st.runOn(s.all()))
+			_ = lock(s.t, overlooked, "orders/overlooked").Unlock(s.t.Context())
+			after := strings.Fields(st.runOn(s.all()))
+			isNew := func(field string) bool {
+				return strings.HasPrefix(field, "addr=127.") && !slices.Contains(before, field)
+			}
+			if !slices.ContainsFunc(after, isNew) {
+				s.t.Errorf("the idle client has not appeared in %q", after)
+			}
+		},
+		func(st *step) {
+			if len(s.nodes) < 3 {
+				s.quote(st.text, `Skip this step on any other setup`)
+				skipped(st)
+				held = append(held, lock(s.t, overlooked, "orders/overlooked"))
+				return
+			}
+			s.searchLog(st, overlooked)
+			untested = s.nodes[1:]
+		},
+		func(st *step) {
+			st.runOn(untested)
+			s.edit(" >PASSWORD ", " ")
+		},
+	)
+
+	for _, lease := range held {
+		testutil.Must(s.t, lease.Extend(s.t.Context()))
+	}
+	s.wantHeld(held)
+	_ = overlooked.Close()
+	s.reconnect()
+	s.retired = append(s.retired, "PASSWORD")
+	s.wantRetiredRefused()
+	for _, m := range s.grouped { // A replacement is configured like the others.
+		m.ownConf = strings.Replace(m.ownConf, " >PASSWORD ", " >"+password+" ", 1)
+	}
+}
+
+// refusedLogin matches an entry of ACL LOG for a wrong password.
+var refusedLogin = regexp.MustCompile(`(?s)reason\nauth\n.* addr=127\.0\.0\.1:`)
+
+// searchLog runs the step that makes one node reject the old password. A single search must reveal the
+// overlooked client, and another must find nothing once that client has stopped.
+func (s *site) searchLog(st *step, overlooked *redlock.Locker) {
+	s.t.Helper()
+	st.typed = true
+	remove, search := st.blocks[0], st.blocks[1]
+	s.exits(0, remove)
+	log := s.exits(0, search)
+	if s.config.Mode != redlock.Plain && !refusedLogin.MatchString(log) {
+		s.t.Errorf("the log does not show the idle client: %q", log)
+	}
+
+	_ = lock(s.t, overlooked, "orders/overlooked").Unlock(s.t.Context()) // on the other nodes
+	if s.config.Mode == redlock.Plain {
+		s.quote(st.text, "`Plain` clients appear only when they lock")
+		testutil.Until(s.t, "the client to appear", func() bool { return refusedLogin.MatchString(s.exits(0, "admin 10.0.0.1 ACL LOG")) })
+	}
+
+	_ = overlooked.Close()
+	if log := s.exits(0, search); refusedLogin.MatchString(log) {
+		s.t.Errorf("the log shows a client, although all have the new password: %q", log)
+	}
+}
+
+// wantRetiredRefused checks that no server or Sentinel accepts a former password.
+func (s *site) wantRetiredRefused() {
+	s.t.Helper()
+	for _, password := range s.retired {
+		for _, m := range s.all() {
+			if err := m.do("AUTH", "locks", password).Err(); err == nil {
+				s.t.Errorf("%s accepts the old password", m.addr())
+			}
+		}
+	}
+}
+
+func renewCertificatesOfMasters(s *site) {
+	s.useTLS()
+	s.open(3)
+	s.signer.lifetime = year
+	s.renew()
+}
+
+// renew issues new certificates from the site's CA to the servers, the Sentinels and the clients.
+func (s *site) renew() {
+	var node tls.Certificate
+	s.follow(renewCertificates,
+		func(st *step) {
+			node = s.signer.issue(s.t, s.path("node"))
+			everywhere(st)
+			s.reconnect()
+		},
+		func(st *step) {
+			st.typed = true
+			s.restartSentinels()
+		},
+		func(*step) {
+			s.signer.issue(s.t, s.path("client"))
+			s.reconnect()
+		},
+		func(st *step) {
+			output := st.run()
+			if warns := strings.Contains(output, "expires on"); warns != (s.signer.lifetime < year) {
+				s.t.Errorf("with certificates that are valid for %v, doctor says\n%s", s.signer.lifetime, output)
+			}
+		},
+	)
+
+	for _, m := range s.all() {
+		shown, err := m.handshake(s.clientTLS())
+		testutil.Must(s.t, err)
+		if !shown.Equal(node.Leaf) {
+			s.t.Errorf("%s shows its old certificate", m.addr())
+		}
+	}
+}
+
+// restartSentinels restarts the Sentinels, if there are any, as step 2 of renewing certificates does.
+func (s *site) restartSentinels() {
+	s.t.Helper()
+	for _, m := range s.sentinels() {
+		s.exits(0, s.commandsOf(renewCertificates, 2), "SENTINEL-HOST:26379", m.addr())
+		shutDown(m)
+		boot(m)
+	}
+}
+
+func replaceAuthorityOfMasters(s *site) {
+	s.useTLS()
+	s.open(3)
+	s.replaceAuthority()
+}
+
+func (s *site) replaceAuthority() {
+	next := newAuthority(s.t)
+	next.lifetime = s.signer.lifetime
+	former := s.clientTLS()
+	reload := func(st *step) {
+		everywhere(st)
+		if strings.Contains(st.text, "Restart the Sentinels") {
+			s.restartSentinels()
+		}
+		s.reconnect()
+	}
+	s.follow(replaceAuthority,
+		func(st *step) {
+			trust(s.t, s.path("ca.crt"), *s.signer, next)
+			reload(st)
+		},
+		func(*step) {
+			s.signer = &next
+			s.renew()
+		},
+		func(st *step) {
+			trust(s.t, s.path("ca.crt"), next)
+			reload(st)
+		},
+	)
+
+	former.RootCAs = s.clientTLS().RootCAs
+	for _, m := range s.all() {
+		if _, err := m.handshake(former); err == nil {
+			s.t.Errorf("%s accepts a client of the old CA", m.addr())
+		}
+	}
+}
+
+// clientTLS returns the settings in the clients' current files.
+func (s *site) clientTLS() *tls.Config {
+	s.t.Helper()
+	own, err := tls.LoadX509KeyPair(s.path("client.crt"), s.path("client.key"))
+	testutil.Must(s.t, err)
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM([]byte(read(s.t, s.path("ca.crt"))))
+	// Unlike Certificates, this also presents a certificate whose CA the server does not ask for.
+	present := func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &own, nil }
+	return &tls.Config{RootCAs: roots, GetClientCertificate: present}
+}
+
+// handshake connects with the given settings, and returns the server's certificate.
+func (m *machine) handshake(config *tls.Config) (*x509.Certificate, error) {
+	conn, err := tls.Dial("tcp", m.addr(), config)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+
+	// In TLS 1.3, a client learns that it was rejected only when it reads.
+	_, writeErr := fmt.Fprint(conn, "PING\r\n")
+	_, readErr := conn.Read(make([]byte, 1))
+	return conn.ConnectionState().PeerCertificates[0], errors.Join(writeErr, readErr)
+}

@@ -11,7 +11,9 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
+	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil"
@@ -155,6 +157,74 @@ func TestMistypedDatabasesAcrossRestarts(t *testing.T) {
 	})
 }
 
+// The only node whose database the client has named correctly has lost its data, so all its databases are empty.
+func TestMistypedDatabasesBesideAnEmptyNode(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		testutil.Must(s, ready(s, s.addrs(2, 2, 2), brief).Close())
+		testutil.Must(s, s.database(2, 2).FlushDB(s.Context()).Err())
+		s.wantRefusal(dial(s, s.addrs(0, 0, 2), brief), 2)
+
+		s.awaitAllGranting(dial(s, s.addrs(2, 2, 2), brief))
+	})
+}
+
+// An older client has begun to set up the unused databases, so they are no longer empty.
+func TestMistypedDatabasesWithSettings(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		ready(s, s.addrs(2, 2, 2), brief)
+		for node := range 2 {
+			_, err := schema.ReadInfo(s.Context(), s.database(node, 0), schema.Settings{MaxTTL: brief.MaxTTL, Nodes: 3}, schema.Update{Settings: true})
+			testutil.Must(s, err)
+		}
+		s.wantRefusal(dial(s, s.addrs(0, 0, 2), brief), 2)
+	})
+}
+
+// An older client with the same list has once taken over, so the unused databases contain superseded servers.
+func TestMistypedDatabasesAfterAnEarlierTakeover(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		right := ready(s, s.addrs(2, 2, 2), brief)
+		lock(s.T, right, "orders/2")
+		testutil.Must(s, right.Close())
+
+		// Hide the nodes for a while, because such a client did not look for them.
+		swap := func() {
+			for node := range 2 {
+				testutil.Must(s, s.database(node, 2).Do(s.Context(), "SWAPDB", 2, 3).Err())
+			}
+		}
+		swap()
+		older := dial(s, s.addrs(0, 0, 2), brief)
+		s.awaitAllGranting(older)
+		testutil.Must(s, older.Close())
+		swap()
+
+		s.awaitAllGranting(dial(s, s.addrs(2, 2, 2), brief))
+		s.wantRefusal(dial(s, s.addrs(0, 0, 2), brief), 2)
+	})
+}
+
+// A change of nodes is refused with a mistyped list, and keeps each node's database with a correct one.
+func TestChangeWithMixedDatabases(t *testing.T) {
+	skipIfShort(t)
+	t.Parallel()
+	addrs := start(t, testbed.Spec{Nodes: 4}).Addrs()
+	change := func(given ...string) error {
+		d, err := inspect.Follow(t.Context(), given, brief)
+		testutil.Must(t, err)
+		defer d.Close()
+		return d.Change(t.Context(), addrs, schema.Settings{}, func(inspect.Step) {})
+	}
+	right := []string{addrs[0], addrs[1], addrs[2] + "/2"}
+	l := ready(t, right, brief)
+
+	if err := change(addrs[0]+"/2", addrs[1], right[2]); !errors.Is(err, members.ErrWrongDatabase) {
+		t.Fatalf("with a mistyped list: got %v", err)
+	}
+	testutil.Must(t, change(right...))
+	databaseSite{T: t, urls: addrs}.awaitAllGranting(l)
+}
+
 // A deployment that does use several databases recovers from data loss, even beside another one.
 func TestMixedDatabasesRecover(t *testing.T) {
 	inDatabaseSites(t, func(s databaseSite) {
@@ -165,6 +235,21 @@ func TestMixedDatabasesRecover(t *testing.T) {
 		testutil.Must(s, s.database(2, 2).FlushDB(s.Context()).Err())
 		s.awaitAllGranting(l)
 		unlock(s.T, lock(s.T, l, "orders/1"))
+	})
+}
+
+// It also recovers from a client that has used one database on all servers.
+func TestMixedDatabasesOutlastAnotherList(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		l := ready(s, s.addrs(0, 0, 2), brief)
+		other := dial(s, s.addrs(2, 2, 2), brief)
+		_, _ = other.Check(s.Context())
+		testutil.Must(s, other.Close())
+
+		if s.database(0, 2).Exists(s.Context(), schema.MetaKey).Val() == 0 {
+			s.Fatal("the other client has not taken over")
+		}
+		s.awaitAllGranting(l)
 	})
 }
 

@@ -9,9 +9,10 @@ import (
 // These explain a list for which [Settings.LooksLikeOneURL] is true.
 const (
 	OneURLProblem = "the addresses look like one URL with several hosts, but commas separate nodes: TLS, a password, " +
-		"a database or a parameter applies only to its own address, and an address without a database uses database 0"
-	OneURLAdvice = "write a full URL for each node, but keep the database of a node that is in use. " +
-		"For several Sentinels, write redis://HOST:PORT?master_name=NAME&addr=HOST:PORT"
+		"a database or a parameter applies only to its own address"
+	OneURLAdvice = "write a full URL for each node, and never change the database of one that is in use: " +
+		"if redis://A,B,C/2 grants locks, write redis://A/0,redis://B/0,redis://C/2. " +
+		"For several Sentinels, write redis://HOST:PORT/DATABASE?master_name=NAME&addr=HOST:PORT"
 )
 
 // urlSettings match the parts of an address that apply to no other: TLS, credentials, a database other than 0, and

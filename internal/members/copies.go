@@ -9,7 +9,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 )
 
-// This file reads what is needed to recognize a copy of a node (A3), or a node in another database.
+// This file reads what an operator needs to recognize a copy of a node (A3). Clients do not use it.
 
 // Identity is what a server's data says about the node that it belongs to. A copy has the same Identity as
 // its original.

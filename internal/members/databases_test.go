@@ -1,55 +1,51 @@
 package members
 
 import (
-	"context"
-	"net"
-	"syscall"
 	"testing"
-	"time"
 
 	"github.com/redis/go-redis/v9"
 
-	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 )
 
-// An empty database stays out only while another one contains a server that may vote for its member.
-func TestWrongDatabase(t *testing.T) {
-	for name, c := range map[string]struct {
-		other   Identity
-		isWrong bool
-	}{
-		"empty":                     {Identity{}, false},
-		"another node":              {Identity{ID: "b", Generation: "2/x"}, false},
-		"superseded":                {Identity{ID: "a", Generation: "1/x"}, false},
-		"the node":                  {Identity{ID: "a", Generation: "2/x"}, true},
-		"newer than we know":        {Identity{ID: "a", Generation: "3/x"}, true},
-		"restored by an old client": {Identity{ID: "a"}, true},
-	} {
-		o := observedState{memberID: "a", succession: succession{newest: "2/x"}}
-		o.info.others.found = []database{{2, c.other}}
-		if why := o.wrongDatabase(); (why != nil) != c.isWrong {
-			t.Errorf("%s: got %v", name, why)
+// A list with one database reads no other.
+func TestOtherDatabases(t *testing.T) {
+	for want, databases := range map[string][]int{"": {2, 2, 2}, "0": {2, 0, 0}, "0,1": {0, 1, 2}} {
+		var given []*redis.Options
+		for _, number := range databases {
+			given = append(given, &redis.Options{DB: number})
+		}
+		if got := otherDatabases(given, 2); got != want {
+			t.Errorf("%v: got %q, want %q", databases, got, want)
 		}
 	}
 }
 
-// Only a list with several databases costs a connection, and a database that cannot be reached is not taken for empty.
-func TestOtherDatabasesAreDialedOnlyIfListed(t *testing.T) {
-	for otherDB, wantDials := range map[int]int{2: 0, 0: 1} {
-		dials := 0
-		refuse := func(context.Context, string, string) (net.Conn, error) {
-			dials++
-			return nil, syscall.ECONNREFUSED
-		}
-		g := Open([]*redis.Options{{Addr: "a:1", DB: 2, Dialer: refuse}, {Addr: "b:1", DB: otherDB}}, Config{Timeout: time.Second})
-		defer g.Close(t.Context())
+// A database stays out only while another one contains a server that may vote for its member.
+func TestMustYieldTo(t *testing.T) {
+	server := func(id, generation string, namedAt int64) Info {
+		record := serversRecord{name: "x", NamedAt: namedAt, Newest: Generations{id: generation}}
+		return Info{Info: schema.Info{Clock: 1, Meta: "meta", ID: id}, servers: record}
+	}
+	empty := Info{Info: schema.Info{Clock: 1}}
 
-		empty := Info{Info: schema.Info{Clock: 1, Run: "run"}}
-		o := observedState{info: g.Members.Load().adapters[0].withOtherDatabases(t.Context(), empty)}
-		isExcluded := nodeerr.CodeOf(o.wrongDatabase()) == nodeerr.NoConnection
-		if dials != wantDials || isExcluded != (wantDials > 0) {
-			t.Errorf("database %d beside 2: got %d dials and %v", otherDB, dials, o.wrongDatabase())
+	for name, c := range map[string]struct {
+		own, other Info
+		want       bool
+	}{
+		"beside another node":                  {empty, server("b", "2/x", 1), false},
+		"beside a superseded server":           {empty, server("a", "1/x", 1), false},
+		"beside the node":                      {empty, server("a", "2/x", 1), true},
+		"beside a node without a generation":   {empty, server("a", "", 0), true},
+		"with another ID":                      {server("c", "", 2), server("a", "2/x", 1), true},
+		"superseded by an older database":      {server("a", "1/x", 2), server("a", "2/x", 1), true},
+		"superseded by a younger database":     {server("a", "1/x", 1), server("a", "2/x", 2), false},
+		"the node itself, beside an older one": {server("a", "2/x", 2), server("a", "", 0), false},
+	} {
+		o := observedState{info: c.own, memberID: "a", isOutdated: c.own.generation() == "1/x"}
+		o.newest = "2/x"
+		if got := o.mustYieldTo(database{2, c.other}); got != c.want {
+			t.Errorf("%s: got %t, want %t", name, got, c.want)
 		}
 	}
 }

@@ -6,7 +6,7 @@ var (
 	SeparateCopy = change("if one of them is a former server of this node, shut it down permanently; if it belongs to a clone, such as staging" +
 		thenSee("Make a clone a separate deployment"))
 	RestoreAddress = change("make the address lead to its own node again; only if that node is gone, and this server is not a node of any deployment " +
-		"that is still in use, run DEL quorumlock:meta quorumlock:nodes on it")
+		"that is still in use, run DEL quorumlock:meta quorumlock:nodes on it, in the database of its address")
 	KeepOneGroup = change("stop all clients, then restart them with an address that lists only one group or cluster" + see(switchClients))
 	// RelistSwapped takes the vacated address, the nodes without the moved servers, and all nodes. The first change drops
 	// the displaced node and the moved servers' old addresses. The second adds those servers at their new ones.

@@ -114,6 +114,9 @@ func (r *Reader) arguments(s Settings, u Update, text string) []any {
 
 	settings := fmt.Sprintf("%d %d %s %d %d %s %s", s.MaxTTL.Milliseconds(), s.Nodes, cmp.Or(s.Deployment, "-"), storesSettings, s.Replicas, u.Unsaved, u.UnsavedFrom)
 	settings = u.Servers.argument() + settings
+	if u.Databases != "" {
+		settings = "databases " + u.Databases + " " + settings
+	}
 	if r.isRoutine {
 		settings = "routine " + settings
 	}

@@ -374,6 +374,27 @@ func TestReadyWarnsOfAnUnrepairedKey(t *testing.T) {
 	})
 }
 
+// A scan that fails for a passing reason must be repeated before the next node may be restarted.
+func TestReadyFailsIfItsScanIsCutShort(t *testing.T) {
+	inWorld(t, func(w *world) {
+		a := w.nodes[0]
+		w.must("lock", "--for", "24h", "deploy")
+		w.wipe(a)
+		a.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+			if cmd == "DBSIZE" { // The scan comes next.
+				c.WriteInt(0)
+				a.Server().SetPreHook(func(c *server.Peer, _ string, _ ...string) bool {
+					c.WriteError("LOADING Redis is loading the dataset in memory")
+					return true
+				})
+				return true
+			}
+			return a.Answer(c, cmd, args...)
+		})
+		w.expect(w.run("status", "--ready", "a"), exitFail, "may still be missing")
+	})
+}
+
 func TestReadyWithoutPermissionToScan(t *testing.T) {
 	inWorld(t, func(w *world) {
 		for _, n := range w.nodes {

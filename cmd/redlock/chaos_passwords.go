@@ -2,6 +2,7 @@ package main
 
 import (
 	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -12,23 +13,24 @@ const hiddenMark = "***"
 
 const (
 	// secretName matches the name of a variable, flag or parameter that takes a secret, but not password_file.
-	secretName = `(?i:[\w.-]*(?:password|passwd|passphrase|pwd|secret|token|requirepass|masterauth|(?:api|access|secret)[_-]?key)` +
-		`|(?:[\w.-]*[_.-])?(?:pass|pw|auth))`
+	secretName = `(?i:[\w.-]*(?:password|passwd|passphrase|pwd|secret|token|requirepass|masterauth|(?:api|access|secret)[_-]?key(?:_base)?)` +
+		`|(?:[\w.-]*[_.-]|pg|db)?(?:pass|pw|auth))`
 	// secretWord captures one shell word, or one value in a query or a connection string.
-	secretWord = `((?:'[^']*'|"[^"]*"|\\.|[^\s&;])+)`
+	secretWord = `((?:'[^']*'|"[^"]*"|\$\([^)]*\)|\\.|[^\s&;])+)`
 	// laterWord skips to another argument of the same command.
 	laterWord = `\b[^\n;|&]*?\s`
 )
 
-// secretForms match secrets within an argument. The first group of each is the secret.
+// secretForms match secrets within an argument. The group that takes part in a match is the secret.
 var secretForms = []*regexp.Regexp{
-	regexp.MustCompile(`://[^\s/?#:@]*:([^\s/?#]+)@`),                   // scheme://user:SECRET@host
-	regexp.MustCompile(`://[^\s/?#:@\[]*:(\d*[^\s\d/?#,@][^\s@]*)@`),    // the same with a / in the secret, which is no port
-	regexp.MustCompile(`://([^\s/?#:]+)@`),                              // scheme://SECRET@host
-	regexp.MustCompile(`(?:^|[\s='",])[\w.-]*:([^\s/]\S*)@[\w.-]+[(/]`), // user:SECRET@tcp(host), as for MySQL
-	regexp.MustCompile(`(?:^|[\s='",])[\w.-]*:([^\s/,][^\s,]*)@`),       // user:SECRET@host
-	regexp.MustCompile(`(?:^|[^\w.-])` + secretName + `=` + secretWord), // PGPASSWORD=SECRET
-	regexp.MustCompile(`"` + secretName + `"\s*:\s*"((?:\\.|[^"])+)"`),  // JSON
+	regexp.MustCompile(`://[^\s/?#:]*:([^\s/?#]+)@`), // scheme://user:SECRET@host
+	// The same with a special character in the secret, unless the text looks like a host, a port and a path.
+	regexp.MustCompile(`://(?:[^\s/?#:\[]*:(\d*[^\s\d/?#,@$][^\s@]*|[/?#][^\s@]*)|:([^\s@]+))@`),
+	regexp.MustCompile(`://([^\s/?#:]+)@[^\s/?#@]*(?:$|[\s/?#,'"])`),     // scheme://SECRET@host
+	regexp.MustCompile(`(?:^|[\s='",])[\w.@-]*:([^\s/]\S*)@[\w.-]+[(/]`), // user:SECRET@tcp(host), as for MySQL
+	regexp.MustCompile(`(?:^|[\s='",])[\w.-]*:([^\s/,][^\s,]*)@`),        // user:SECRET@host
+	regexp.MustCompile(`(?:^|[^\w.-])` + secretName + `=` + secretWord),  // PGPASSWORD=SECRET
+	regexp.MustCompile(`"` + secretName + `"\s*:\s*"((?:\\.|[^"])+)"`),   // JSON
 	regexp.MustCompile(`(?i)(?:authorization|api-key): *(?:(?:basic|bearer) +)?([^\n'"]+)`),
 }
 
@@ -37,7 +39,8 @@ var secretFlags = []string{
 	`(?:^|\s)--?` + secretName + `\s+`,
 	`(?:redis|valkey)-(?:cli|benchmark)` + laterWord + `-a\s+`,
 	`(?:mysql|mariadb)\w*` + laterWord + `-p`,
-	`curl` + laterWord + `(?:-u|--user)\s+`,
+	`(?:mongo\w*|sshpass)` + laterWord + `-p\s+`,
+	`curl` + laterWord + `(?:-[a-zA-Z]*u|--user)\s+`,
 }
 
 var (
@@ -49,7 +52,7 @@ var (
 	// shellFlag matches the flag that precedes a script, such as -c or -ec.
 	shellFlag = regexp.MustCompile(`^-[a-z]*c$`)
 	// variable matches a word that only refers to a secret.
-	variable = regexp.MustCompile(`^"?\$(\w+|\{\w+\})"?$`)
+	variable = regexp.MustCompile(`^"?\$(\w+|\{\w+\}|\(cat [^)]*\))"?$`)
 )
 
 // hideInCommand returns a command's arguments with their secrets hidden.
@@ -59,7 +62,7 @@ func hideInCommand(args []string) (shown []string) {
 		switch {
 		case i > 0 && shellFlag.MatchString(args[i-1]) && strings.ContainsAny(arg, " \n"):
 			arg = hideInScript(arg)
-		case endsInSecretFlag.MatchString(before) && !strings.HasPrefix(arg, "--"):
+		case endsInSecretFlag.MatchString(before) && !strings.HasPrefix(arg, "--") && !isSwitch(args[i-1]):
 			arg = hiddenMark
 		case len(arg) > len("-p") && endsInSecretFlag.MatchString(before+arg[:2]):
 			arg = arg[:2] + hiddenMark
@@ -70,6 +73,9 @@ func hideInCommand(args []string) (shown []string) {
 	}
 	return shown
 }
+
+// isSwitch reports whether a flag takes no value, whatever its name ends with.
+func isSwitch(flag string) bool { return strings.HasPrefix(flag, "--no-") }
 
 // hideInScript hides the secrets in a shell script. It keeps variables, so that the script still works.
 func hideInScript(script string) string { return hideForms(script, variable) }
@@ -86,12 +92,13 @@ func hideForms(text string, except *regexp.Regexp) string {
 	return hide(text, secretOfFlag, except)
 }
 
-// hide replaces the first group of each match of form, unless except matches that group. except may be nil.
+// hide replaces the group of each match of form, unless except matches that group. except may be nil.
 func hide(text string, form, except *regexp.Regexp) string {
 	var shown strings.Builder
 	copied := 0
 	for _, match := range form.FindAllStringSubmatchIndex(text, -1) {
-		begin, end := match[2], match[3]
+		group := slices.DeleteFunc(match[2:], func(index int) bool { return index < 0 })
+		begin, end := group[0], group[1]
 		isImageTag := strings.HasPrefix(text[end:], "@sha256:")
 		isExcepted := except != nil && except.MatchString(text[begin:end])
 		if !isImageTag && !isExcepted {

@@ -14,10 +14,13 @@ func TestHideInCommand(t *testing.T) {
 		"curl|http://a/b?to=me@x|http://a:8080/b?to=me@x|http://[::1]:80/@me|me@x|git@host:repo",
 		"go|run|example.com/tool@v1.2.3|-bypass=1|--password-file=/etc/p|PGPASSFILE=/p|--author|me",
 		"docker|run|-p8080:80|-a|stdout|-e|PGPASSWORD|redis:7@sha256:abc",
-		"psql|--password|--host|db",
-		`sh|-c|PGPASSWORD=$PW psql && app redis://:${PW}@a --token "$TOKEN"`,
+		"psql|--password|--host|db|--no-password|next",
+		"sh|-c|sleep 1; curl http://localhost:$PORT/u?to=me@x",
+		`sh|-c|PGPASSWORD=$PW psql && app redis://:${PW}@a --token "$TOKEN" --pw=$(cat file)`,
 
 		"app|postgres://u:«p»@db/x?to=me@x|redis://:«p@q»@a:1|redis://«p»@a|amqp://u:«p/q»@a",
+		"app|postgres://app@server:«p»@db:5432/x|app@server:«p»@tcp(db)/x|amqp://u:«/p»@a|redis://:«12/p»@a|redis://:«12#p»@a",
+		"env|PGPASS=«x»|SECRET_KEY_BASE=«x»|sshpass|-p|«x»|curl|-su|«u:x»",
 		"app|REDLOCK_ADDRS=redis://u:«p»@a:1,redis://u:«q»@b:2",
 		"app|root:«p,w»@tcp(db:3306)/x|-dsn=root:«p@w»@unix(/s)/x|DSN=root:«pw»@/x|u:«p»@db:5432",
 		"env|PGPASSWORD=«a b&c»|MYSQL_PWD=«$x»|REDISCLI_AUTH=«x»|DB_PASS=«x»|AWS_SECRET_ACCESS_KEY=«x»|app",
@@ -28,7 +31,7 @@ func TestHideInCommand(t *testing.T) {
 		"redis-cli|-p|6379|-a|«x»|ping",
 		"mysql|-uroot|-p«x»|db",
 		"curl|-u|«u:x»|-H|Authorization: Bearer «x»|http://a",
-		`sh|-ec|PGPASSWORD=«'a b'» psql -h db; mysql -p«x» db; redis-cli -a «x» ping; app --password «"a b"» -v`,
+		`sh|-ec|PGPASSWORD=«'a b'» psql -h db; mysql -p«x» db; redis-cli -a «x» ping; TOKEN=«$(echo x)» app --password «"a b"» -v`,
 	} {
 		args := strings.Split(strings.NewReplacer("«", "", "»", "").Replace(command), "|")
 		want := secret.ReplaceAllString(command, hiddenMark)

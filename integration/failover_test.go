@@ -27,3 +27,39 @@ func TestPlainFailoverRefusesAFastClock(t *testing.T) {
 	testutil.Must(t, fast.clock.Step(-2*time.Second))
 	s.wantOutput(s.exits(0, "redlock failover "+master.addr()), "No writes were lost")
 }
+
+// A Sentinel may not have seen yet that a replica with a fast clock has been given priority 0.
+func TestPlainFailoverRightAfterPriorityZero(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	s := newSite(t)
+	s.maxTTL = redlock.DefaultTTL
+	inPlainMode(sentinelGroup)(s)
+	master, fast := s.masters()[0], s.replicas()[0]
+	shutDown(fast)
+	s.giveClocks(fast)
+	testutil.Must(t, fast.clock.Step(20*time.Second))
+	boot(fast)
+	fast.must("CONFIG", "SET", "replica-priority", 1)
+	s.await("the replica", func() error { return s.succeeds("redlock status --ready " + fast.addr()) })
+	s.wantOutput(s.exits(1, "redlock failover"), "nothing was changed: the clock of "+fast.addr())
+
+	// Sentinels read INFO every 10 s. Make them all do so now, so that the test does not depend on chance.
+	for _, sentinel := range s.sentinels() {
+		sentinel.must("SENTINEL", "DEBUG", "info-period", 100)
+	}
+	time.Sleep(time.Second)
+	master.must("SET", "orders/held", "holder", "PX", 15000)
+	for _, sentinel := range s.sentinels() {
+		sentinel.must("SENTINEL", "DEBUG", "info-period", 10000)
+	}
+	time.Sleep(150 * time.Millisecond)
+
+	fast.must("CONFIG", "SET", "replica-priority", 0)
+	began := time.Now()
+	err := s.succeeds("redlock failover " + master.addr())
+	if now := s.masters()[0]; now == fast {
+		t.Errorf("the fast replica was promoted; the command returned %v after %v, and EXISTS of a key locked for 15 s is %v",
+			err, time.Since(began), now.do("EXISTS", "orders/held").Val())
+	}
+}

@@ -36,7 +36,7 @@ func TestCheckClocks(t *testing.T) {
 		if c.isBackup {
 			replica.before.priority = 0
 		}
-		wantError(t, name, checkClocks(master, []*server{sound, replica}), c.want)
+		wantError(t, name, checkClocks(master, []*server{sound, replica}, nil), c.want)
 	}
 }
 
@@ -111,4 +111,21 @@ func TestPlainRestore(t *testing.T) {
 	wantError(t, "the failover", err, w.bed.Servers()[0].Addr()+" is the master again and is granting locks")
 	_, err = w.dial().TryLock(t.Context(), "orders/42")
 	testutil.Must(t, err)
+}
+
+// Waiting does not undo a lost grant, so --retry-exit-code 0 must not turn it into success.
+func TestPlainLostGrantIsNoRetry(t *testing.T) {
+	w := newWorld(t, redlock.Config{Mode: redlock.Plain})
+	c := w.cast()
+	r, err := w.runPlain(func(step Step) {
+		if step == Named {
+			w.command(c.old, "REPLICAOF", "NO", "ONE")
+			w.command(c.old, "CLIENT", "UNPAUSE")
+			w.command(c.old, "SET", "orders/42", "holder", "PX", 30000)
+		}
+	})
+	wantError(t, "a lost grant", err, "may be missing writes")
+	if r.Retry {
+		t.Errorf("got %+v", r)
+	}
 }

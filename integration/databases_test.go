@@ -168,6 +168,14 @@ func TestMistypedDatabasesBesideAnEmptyNode(t *testing.T) {
 	})
 }
 
+// The only address with the right database is that of a server that is not a node yet.
+func TestMistypedDatabasesWithANewServer(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		ready(s, s.addrs(2, 2), brief)
+		s.wantRefusal(dial(s, s.addrs(0, 0, 2), brief), 2)
+	})
+}
+
 // An older client has begun to set up the unused databases, so they are no longer empty.
 func TestMistypedDatabasesWithSettings(t *testing.T) {
 	inDatabaseSites(t, func(s databaseSite) {

@@ -8,6 +8,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"testing"
+	"time"
 
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
@@ -146,6 +148,26 @@ func renewCertificatesOfMasters(s *site) {
 	s.open(3)
 	s.signer.lifetime = year
 	s.renew()
+}
+
+// The first step of the renewal has a way out for a certificate that has already expired.
+func TestRenewAnExpiredCertificate(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.useTLS()
+	s.setUp(1)
+	reload, node := s.commandsOf(renewCertificates, 1), s.nodes[0].cli()
+
+	s.signer.lifetime = -time.Second
+	s.signer.issue(t, s.path("node"))
+	s.exits(0, reload, "NODE", node)
+	s.signer.lifetime = year
+	s.signer.issue(t, s.path("node"))
+	s.exits(1, reload, "NODE", node)
+
+	s.wantOutput(read(t, operationsPage), "add `--insecure` after `NODE`")
+	s.exits(0, reload, "NODE", node+" --insecure")
+	s.exits(0, "redlock run orders/42 -- true")
 }
 
 // renew issues new certificates from the site's CA to the servers, the Sentinels and the clients.

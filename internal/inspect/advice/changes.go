@@ -34,7 +34,7 @@ var (
 	UseTLSPort      = change("if the port does not use TLS, connect to the node's tls-port, or use redis:// instead of rediss://; otherwise, " + CheckHang.text)
 	GiveCA          = change("pass the CA that signed the node's certificate with --tls-ca")
 	GiveCertificate = change("if the node requires a client certificate, pass one that it accepts with --tls-cert and --tls-key; otherwise, check the server's log")
-	GiveServerName  = change("check the node's certificate; if it was issued for a different host name, pass that name with --tls-server-name; " +
+	GiveServerName  = change("check the node's certificate; if it has expired, renew it; if it was issued for a different host name, pass that name with --tls-server-name; " +
 		"if it has no alternative names and you cannot replace it, add skip_verify=true to the address and pass no CA, which lets an attacker on the network pose as the node")
 	Verify           = change("remove skip_verify from the address, and pass the CA with --tls-ca")
 	RenewCertificate = change("renew the certificate" + see("Renew certificates"))

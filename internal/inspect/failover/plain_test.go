@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/inspect/sentinel"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil"
@@ -128,4 +129,40 @@ func TestPlainLostGrantIsNoRetry(t *testing.T) {
 	if r.Retry {
 		t.Errorf("got %+v", r)
 	}
+}
+
+// Waiting does not undo a failover that the Sentinels carried out after the command's own attempts had failed.
+func TestPlainUnplannedFailoverIsNoRetry(t *testing.T) {
+	w := newWorld(t, redlock.Config{Mode: redlock.Plain})
+	c := w.cast()
+	setRule := func(rule string) {
+		for _, s := range w.bed.Sentinels() {
+			w.command(s, "ACL", "SETUSER", s.Command(w.Context(), "ACL", "WHOAMI").Val(), rule)
+		}
+	}
+	refusals := -1
+	r, err := w.runPlain(func(step Step) {
+		if step == Stopped {
+			setRule("-sentinel|failover")
+			refusals = 0
+		} else if step == Notice && refusals >= 0 {
+			if refusals++; refusals == len(w.bed.Sentinels()) {
+				setRule("+sentinel|failover")
+				w.command(c.leader, "SENTINEL", "FAILOVER", w.group.Name)
+			}
+		}
+	})
+	wantError(t, "the failover", err, "may be missing locks that are still held")
+	if r.Retry {
+		t.Errorf("got %+v", r)
+	}
+}
+
+// A Sentinel knows a replica that has just restarted by its former run ID and priority.
+func TestCheckClocksAfterRestart(t *testing.T) {
+	fast := &server{addr: "c:1", clock: node.Span{Low: 2 * time.Second, High: 2 * time.Second}, before: state{addr: "c:1", run: "new"}}
+	var leader sentinel.View
+	leader.Replicas = []sentinel.Instance{{"ip": "c", "port": "1", "runid": "former", "slave-priority": "1", "flags": "slave"}}
+	testutil.Must(t, canLead(leader, []*server{fast}))
+	wantError(t, "the check", checkClocks(&server{addr: "a"}, []*server{fast}, []sentinel.View{leader}), "the clock of c:1")
 }

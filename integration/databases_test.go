@@ -176,6 +176,42 @@ func TestMistypedDatabasesWithANewServer(t *testing.T) {
 	})
 }
 
+// Most of the client's servers are not nodes yet.
+func TestMistypedDatabasesBesideOneRedis(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		ready(s, s.addrs(2), brief)
+		s.wantRefusal(dial(s, s.addrs(0, 0, 2), brief), 2)
+	})
+}
+
+// Two deployments share two of their three servers, in different databases. Whichever comes second can still be
+// set up, and can recover after all servers have lost their data.
+func TestMixedDatabasesBesideAnotherDeployment(t *testing.T) {
+	skipIfShort(t)
+	t.Parallel()
+	for name, c := range map[string]struct{ first, second, deployment string }{
+		"the first is in database 0": {first: "/0", second: "/1"},
+		"the second has a name":      {first: "/1", second: "/0", deployment: "billing"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			addrs := start(t, testbed.Spec{Nodes: 4}).Addrs()
+			first := []string{addrs[0] + c.first, addrs[1] + c.first, addrs[2] + c.first}
+			second := []string{addrs[0] + c.second, addrs[1] + c.second, addrs[3] + c.first}
+			cfg := brief
+			cfg.Deployment = c.deployment
+			testutil.Must(t, ready(t, first, brief).Close())
+			testutil.Must(t, ready(t, second, cfg).Close())
+
+			for _, addr := range addrs {
+				testutil.Must(t, testutil.Client(t, &redis.Options{Addr: addr}).FlushAll(t.Context()).Err())
+			}
+			lock(t, dial(t, first, brief), "orders/1")
+			lock(t, dial(t, second, cfg), "orders/1")
+		})
+	}
+}
+
 // An older client has begun to set up the unused databases, so they are no longer empty.
 func TestMistypedDatabasesWithSettings(t *testing.T) {
 	inDatabaseSites(t, func(s databaseSite) {

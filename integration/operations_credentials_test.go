@@ -104,6 +104,30 @@ func (s *site) renewPassword() {
 	}
 }
 
+// CONFIG REWRITE succeeds on a server with an aclfile, but does not save its users.
+func TestRenewAPasswordInAnACLFile(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	users := regexp.MustCompile(`(?m)^user .*\n`)
+	write(t, s.path("users.acl"), strings.Join(users.FindAllString(s.conf, -1), ""))
+	s.conf = users.ReplaceAllString(s.conf, "# $0") + "\naclfile " + s.path("users.acl")
+	s.setUp(1)
+	node := s.nodes[0]
+	write(t, s.path("old"), "PASSWORD\n")
+	write(t, s.path("new"), "renewed\n")
+
+	s.wantOutput(procedures(t)[renewPassword], "run `ACL SAVE` instead, both here and in step 5")
+	for _, number := range []int{1, 5} {
+		everywhere(&step{site: s, commands: strings.ReplaceAll(s.commandsOf(renewPassword, number), "CONFIG REWRITE", "ACL SAVE")})
+	}
+	shutDown(node)
+	boot(node)
+
+	s.retired = []string{"PASSWORD"}
+	s.wantRetiredRefused()
+	node.must("AUTH", "locks", "renewed")
+}
+
 // refusedLogin matches an entry of ACL LOG for a wrong password.
 var refusedLogin = regexp.MustCompile(`(?s)reason\nauth\n.* addr=127\.0\.0\.1:`)
 
@@ -161,8 +185,13 @@ func TestRenewAnExpiredCertificate(t *testing.T) {
 	s.signer.lifetime = -time.Second
 	s.signer.issue(t, s.path("node"))
 	s.exits(0, reload, "NODE", node)
+	s.signer.issue(t, s.path("client"))
 	s.signer.lifetime = year
 	s.signer.issue(t, s.path("node"))
+	s.exits(1, reload, "NODE", node+" --insecure")
+
+	s.wantOutput(read(t, operationsPage), "has expired too, replace it first")
+	s.signer.issue(t, s.path("client"))
 	s.exits(1, reload, "NODE", node)
 
 	s.wantOutput(read(t, operationsPage), "add `--insecure` after `NODE`")

@@ -44,7 +44,7 @@ var tours = []tour{
 	{
 		name: "cluster with TLS", setUp: secure(clusterWithReplicas(2)),
 		harmless:   []func(*site){(*site).renewPassword, (*site).replaceAuthority, moveSlotAndBack, restartClusterMaster},
-		disruptive: []func(*site){loseMaster, separateInPlace, leaveGroup},
+		disruptive: []func(*site){loseMaster, loseTwoMasters, separateInPlace, leaveGroup},
 	},
 	{
 		name: "cluster in Plain mode", setUp: inPlainMode(clusterWithReplicas(2)),
@@ -299,8 +299,7 @@ func killFailover(s *site) {
 func loseMaster(s *site) {
 	s.awaitReady()
 	lost := s.masters()[0]
-	replicas := lost.must("INFO", "replication")
-	successor := s.groupedWhere(func(m *machine) bool { return strings.Contains(replicas, fmt.Sprintf("port=%d,", m.port)) })[0]
+	successor := s.replicaOf(lost)
 	masters := len(s.masters())
 	isCluster := len(s.sentinels()) == 0
 	s.giveUp(s.keptKeys()...)
@@ -333,6 +332,38 @@ func loseMaster(s *site) {
 	if isCluster {
 		s.giveBack([]*machine{lost})
 	}
+}
+
+// All machines fail, and two of a cluster's three masters lose their files, so no replica can win an election.
+func loseTwoMasters(s *site) {
+	s.awaitReady()
+	lost := s.masters()[:2]
+	successors := []*machine{s.replicaOf(lost[0]), s.replicaOf(lost[1])}
+	s.giveUp(s.keptKeys()...)
+	crash(s.grouped...)
+
+	s.follow(noMajority,
+		func(st *step) {
+			boot(without(s.grouped, lost)...)
+			for _, m := range successors {
+				s.exits(0, "admin "+m.cli()+" "+st.says("CLUSTER FAILOVER TAKEOVER"))
+			}
+			for i, m := range successors {
+				s.await("a promotion", func() error { return m.shows("role:master", "INFO", "replication") })
+				s.joinCluster(lost[i], m)
+			}
+		},
+		typed,
+		typed,
+	)
+	s.awaitReady()
+	s.giveBack(lost)
+}
+
+// replicaOf returns one of a running master's replicas.
+func (s *site) replicaOf(master *machine) *machine {
+	replicas := master.must("INFO", "replication")
+	return s.groupedWhere(func(m *machine) bool { return strings.Contains(replicas, fmt.Sprintf("port=%d,", m.port)) })[0]
 }
 
 // A group or a cluster forgets its identity through the procedure's commands, and becomes another deployment.

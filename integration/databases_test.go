@@ -176,6 +176,23 @@ func TestMistypedDatabasesWithANewServer(t *testing.T) {
 	})
 }
 
+// A deployment accepts clients with its name and with its former names, so any of them may have mistyped the list.
+func TestMistypedDatabasesWithAName(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		shop, store := brief, brief
+		shop.Deployment, store.Deployment = "shop", "store"
+		ready(s, s.addrs(2, 2), shop)
+		s.wantRefusal(dial(s, s.addrs(0, 0, 2), shop), 2)
+
+		d, err := inspect.Follow(s.Context(), s.addrs(2, 2), shop)
+		testutil.Must(s, err)
+		defer d.Close()
+		testutil.Must(s, d.Change(s.Context(), s.addrs(2, 2), schema.Settings{Deployment: store.Deployment}, func(inspect.Step) {}))
+		s.wantRefusal(dial(s, s.addrs(0, 0, 2), shop), 2)
+		s.wantRefusal(dial(s, s.addrs(0, 0, 2), store), 2)
+	})
+}
+
 // Most of the client's servers are not nodes yet.
 func TestMistypedDatabasesBesideOneRedis(t *testing.T) {
 	inDatabaseSites(t, func(s databaseSite) {
@@ -189,25 +206,26 @@ func TestMistypedDatabasesBesideOneRedis(t *testing.T) {
 func TestMixedDatabasesBesideAnotherDeployment(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
-	for name, c := range map[string]struct{ first, second, deployment string }{
+	for name, c := range map[string]struct{ first, second, firstName, secondName string }{
 		"the first is in database 0": {first: "/0", second: "/1"},
-		"the second has a name":      {first: "/1", second: "/0", deployment: "billing"},
+		"the second has a name":      {first: "/1", second: "/0", secondName: "billing"},
+		"the first has a name":       {first: "/1", second: "/0", firstName: "shop"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			addrs := start(t, testbed.Spec{Nodes: 4}).Addrs()
 			first := []string{addrs[0] + c.first, addrs[1] + c.first, addrs[2] + c.first}
 			second := []string{addrs[0] + c.second, addrs[1] + c.second, addrs[3] + c.first}
-			cfg := brief
-			cfg.Deployment = c.deployment
-			testutil.Must(t, ready(t, first, brief).Close())
-			testutil.Must(t, ready(t, second, cfg).Close())
+			ofFirst, ofSecond := brief, brief
+			ofFirst.Deployment, ofSecond.Deployment = c.firstName, c.secondName
+			testutil.Must(t, ready(t, first, ofFirst).Close())
+			testutil.Must(t, ready(t, second, ofSecond).Close())
 
 			for _, addr := range addrs {
 				testutil.Must(t, testutil.Client(t, &redis.Options{Addr: addr}).FlushAll(t.Context()).Err())
 			}
-			lock(t, dial(t, first, brief), "orders/1")
-			lock(t, dial(t, second, cfg), "orders/1")
+			lock(t, dial(t, first, ofFirst), "orders/1")
+			lock(t, dial(t, second, ofSecond), "orders/1")
 		})
 	}
 }

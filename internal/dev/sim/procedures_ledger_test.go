@@ -247,12 +247,12 @@ func (k *longKey) reviewRevival(restarted, list []*memory.Node) {
 }
 
 // rescued records that doctor ran during the restart wait that endangered these keys, so they must
-// stay locked.
-func (l *ledger) rescued(endangered []keyState, list []*memory.Node) {
+// stay locked. A key that expires within the wait needs no copy, and doctor makes none.
+func (l *ledger) rescued(endangered []keyState, list []*memory.Node, wait time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, s := range endangered {
-		if s.untouched() {
+		if s.untouched() && time.Until(s.then.until) > wait {
 			s.now.lost, s.now.copies = false, s.now.observe(list)
 		}
 	}

@@ -331,7 +331,7 @@ func (s *site) rescue(with data, endangered []keyState) {
 	var found inspect.Diagnosis
 	s.command(s.listTTL, func(d *inspect.Deployment) { found = d.Diagnose(context.Background()) })
 	if with == empty {
-		s.ledger.rescued(endangered, s.given)
+		s.ledger.rescued(endangered, s.given, restartWait(s.listTTL))
 		s.audit()
 		s.checkTold(endangered, fmt.Sprint(found.Findings))
 	}

@@ -164,11 +164,10 @@ func (l *Locker) Nodes(ctx context.Context) (Nodes, error) {
 	return n, nil
 }
 
-// Init marks the nodes as new, so that they grant locks without a restart wait. It normally takes a
-// few round trips, and if it returns nil, this Locker can lock right away. In [Plain] mode it does
-// nothing.
+// Init marks the nodes as new, so that they grant locks without a restart wait. It takes about 30
+// round trips, and if it returns nil, this Locker can lock right away. In [Plain] mode it does nothing.
 //
-// On slow nodes, Init can block for about 1 s plus 20 times [Config.NodeTimeout], and for longer if it has
+// On slow nodes, Init can block for about 1 s plus 40 times [Config.NodeTimeout], and for longer if it has
 // to scan many keys for locks. If [Config.Replicas] is set, it also waits up to 5 s for the replicas.
 //
 // Call Init in tests, or once when the nodes are first set up. A service must not call it at

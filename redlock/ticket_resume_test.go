@@ -426,3 +426,24 @@ func TestReturnDoesNotWaitForAnExpiredTicket(t *testing.T) {
 		}
 	})
 }
+
+// If the nodes hang between its two steps, ExtendTicket takes about one more TTL, and the old ticket stays valid.
+func TestExtendTicketGivesUpHalfway(t *testing.T) {
+	const rtt, ttl = 100 * time.Millisecond, redlock.DefaultTTL
+	synctest.Test(t, func(t *testing.T) {
+		l, links := startNodes(t, 3).process(t, redlock.Config{}, rtt)
+		ticket := must(testutil.Lock(t, l, "k").DetachFor(t.Context(), time.Hour))
+		time.Sleep(2 * rtt)
+		time.AfterFunc(rtt*5/4, func() { setFault(links, memory.Hung) })
+
+		began := time.Now()
+		_, err := l.ExtendTicket(t.Context(), ticket, redlock.Extension{})
+		if took := time.Since(began); !errors.Is(err, redlock.ErrNoQuorum) || took < ttl/2 || took > rtt+ttl {
+			t.Errorf("got %v after %v, want ErrNoQuorum after most of a TTL", err, took)
+		}
+
+		setFault(links, memory.Healthy)
+		time.Sleep(ttl)
+		mustUnlock(t, mustResume(t, l, ticket))
+	})
+}

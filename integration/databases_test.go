@@ -176,6 +176,20 @@ func TestMistypedDatabasesWithANewServer(t *testing.T) {
 	})
 }
 
+// The first client has exited during the first restart wait, so the nodes have no configuration yet.
+func TestMistypedDatabasesDuringTheSetup(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		first := dial(s, s.addrs(2, 2, 2), brief)
+		for range 2 { // The second check sets up new nodes.
+			_, _ = first.Check(s.Context())
+		}
+		testutil.Must(s, first.Close())
+		s.wantRefusal(dial(s, s.addrs(0, 0, 2), brief), 2)
+
+		s.awaitAllGranting(dial(s, s.addrs(2, 2, 2), brief))
+	})
+}
+
 // A deployment accepts clients with its name and with its former names, so any of them may have mistyped the list.
 func TestMistypedDatabasesWithAName(t *testing.T) {
 	inDatabaseSites(t, func(s databaseSite) {
@@ -228,6 +242,17 @@ func TestMixedDatabasesBesideAnotherDeployment(t *testing.T) {
 			lock(t, dial(t, second, ofSecond), "orders/1")
 		})
 	}
+}
+
+// The first deployment's node on the third server suggests that it has lost the other two, which are in a database
+// that the second deployment's clients do not read.
+func TestMixedDatabasesBesideAnotherName(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		shop, billing := brief, brief
+		shop.Deployment, billing.Deployment = "shop", "billing"
+		ready(s, s.addrs(0, 0, 1), shop)
+		lock(s.T, dial(s, s.addrs(1, 1, 2), billing), "orders/1")
+	})
 }
 
 // An older client has begun to set up the unused databases, so they are no longer empty.
@@ -297,6 +322,22 @@ func TestMixedDatabasesRecover(t *testing.T) {
 		testutil.Must(s, s.database(2, 2).FlushDB(s.Context()).Err())
 		s.awaitAllGranting(l)
 		unlock(s.T, lock(s.T, l, "orders/1"))
+	})
+}
+
+// Until its only intact node responds, such a deployment's list looks mistyped. Lock must wait for that node.
+func TestMixedDatabasesAwaitTheIntactNode(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		testutil.Must(s, ready(s, s.addrs(0, 0, 2), brief).Close())
+		testutil.Must(s, ready(s, s.addrs(2, 2, 0), brief).Close())
+		for node := range 2 {
+			testutil.Must(s, s.database(node, 0).FlushDB(s.Context()).Err())
+		}
+
+		cfg := brief
+		cfg.NodeTimeout = redlock.DefaultNodeTimeout
+		ask(s.T, s.bed.Nodes()[2], "CLIENT", "PAUSE", 4*cfg.NodeTimeout.Milliseconds())
+		lock(s.T, dial(s, s.addrs(0, 0, 2), cfg), "orders/1")
 	})
 }
 

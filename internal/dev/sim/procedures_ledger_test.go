@@ -30,6 +30,8 @@ type longKey struct {
 	used  bool // its last ticket has been used
 	busy  bool // a command is using it
 	uses  int  // number of times it has been busy
+
+	shielded bool // it is a job that a restart wait outlasts, so nobody can acquire its key even if it is lost
 }
 
 // copies lists the servers that store a long-lived key for its full duration. Each set is a superset
@@ -252,8 +254,12 @@ func (l *ledger) rescued(endangered []keyState, list []*memory.Node, wait time.D
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, s := range endangered {
-		if s.untouched() && time.Until(s.then.until) > wait {
+		switch {
+		case !s.untouched():
+		case time.Until(s.then.until) > wait:
 			s.now.lost, s.now.copies = false, s.now.observe(list)
+		default:
+			s.now.shielded = s.now.job
 		}
 	}
 }
@@ -292,3 +298,6 @@ func (l *ledger) update(change func()) {
 
 // stays reports whether the key is currently guaranteed to exist on the nodes.
 func (k longKey) stays() bool { return !k.lost && !k.used && time.Now().Before(k.until) }
+
+// blocksOthers reports whether an attempt to lock the key must fail.
+func (k longKey) blocksOthers() bool { return k.stays() || (k.shielded && time.Now().Before(k.until)) }

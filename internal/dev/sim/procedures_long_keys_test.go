@@ -105,7 +105,7 @@ func (s *site) settle(r *rand.Rand) {
 func (s *site) try(p *process, k *longKey, r *rand.Rand, healthy bool) {
 	ctx := context.Background()
 	lease, err := p.locker.TryLock(ctx, k.key)
-	if err == nil && s.ledger.state(k).stays() {
+	if err == nil && s.ledger.state(k).blocksOthers() {
 		s.broken("tickets and finished jobs stay for their time: %v got %s, which is on %s", p, k.key, names(k.showing(s.nodes, anyValue)))
 	}
 	_ = lease.Unlock(ctx)

@@ -14,14 +14,7 @@ func TestPlainFailoverRefusesAFastClock(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	s := newSite(t)
-	s.maxTTL = redlock.DefaultTTL
-	inPlainMode(sentinelGroup)(s)
-	master, fast := s.masters()[0], s.replicas()[0]
-	shutDown(fast)
-	s.giveClocks(fast)
-	testutil.Must(t, fast.clock.Step(2*time.Second))
-	boot(fast)
-	s.await("the replica", func() error { return s.succeeds("redlock status --ready " + fast.addr()) })
+	master, fast := s.setUpFastReplica(2 * time.Second)
 
 	s.wantOutput(s.exits(1, "redlock failover --retry-exit-code 0"), "nothing was changed: the clock of "+fast.addr())
 	testutil.Must(t, fast.clock.Step(-2*time.Second))
@@ -33,15 +26,8 @@ func TestPlainFailoverRightAfterPriorityZero(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	s := newSite(t)
-	s.maxTTL = redlock.DefaultTTL
-	inPlainMode(sentinelGroup)(s)
-	master, fast := s.masters()[0], s.replicas()[0]
-	shutDown(fast)
-	s.giveClocks(fast)
-	testutil.Must(t, fast.clock.Step(20*time.Second))
-	boot(fast)
+	master, fast := s.setUpFastReplica(20 * time.Second)
 	fast.must("CONFIG", "SET", "replica-priority", 1)
-	s.await("the replica", func() error { return s.succeeds("redlock status --ready " + fast.addr()) })
 	s.wantOutput(s.exits(1, "redlock failover"), "nothing was changed: the clock of "+fast.addr())
 
 	// Sentinels read INFO every 10 s. Make them all do so now, so that the test does not depend on chance.
@@ -62,4 +48,19 @@ func TestPlainFailoverRightAfterPriorityZero(t *testing.T) {
 		t.Errorf("the fast replica was promoted; the command returned %v after %v, and EXISTS of a key locked for 15 s is %v",
 			err, time.Since(began), now.do("EXISTS", "orders/held").Val())
 	}
+}
+
+// setUpFastReplica sets up a Sentinel group in Plain mode, in which one replica's clock is ahead.
+func (s *site) setUpFastReplica(ahead time.Duration) (master, fast *machine) {
+	s.t.Helper()
+	s.maxTTL = redlock.DefaultTTL
+	inPlainMode(sentinelGroup)(s)
+	master, fast = s.masters()[0], s.replicas()[0]
+
+	shutDown(fast)
+	s.giveClocks(fast)
+	testutil.Must(s.t, fast.clock.Step(ahead))
+	boot(fast)
+	s.await("the replica", func() error { return s.succeeds("redlock status --ready " + fast.addr()) })
+	return master, fast
 }

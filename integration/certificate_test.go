@@ -30,7 +30,12 @@ func newAuthority(t *testing.T) authority {
 // issue writes a new certificate for localhost and the machines' loopback addresses to path.crt, and its key to path.key.
 func (a authority) issue(t *testing.T, path string) tls.Certificate {
 	t.Helper()
-	names := &x509.Certificate{DNSNames: []string{"localhost"}, NotAfter: time.Now().Add(a.lifetime)}
+	names := &x509.Certificate{
+		DNSNames: []string{"localhost"},
+		NotAfter: time.Now().Add(a.lifetime),
+		// The manual asks for these usages. A certificate that lists none would be valid for any.
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+	}
 	for last := range byte(8) {
 		names.IPAddresses = append(names.IPAddresses, net.IP{127, 0, 0, 1 + last})
 	}

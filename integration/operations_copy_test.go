@@ -2,6 +2,7 @@ package main
 
 import (
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -60,6 +61,54 @@ func moveByReplication(s *site) {
 		s.wantOutput(procedures(s.t)[moveNode], "promote it with `REPLICAOF NO ONE`")
 		spare.must("REPLICAOF", "NO", "ONE")
 	})
+}
+
+// Each machine of a Sentinel group moves during the restart procedure, the master's last.
+func moveWholeGroup(s *site) {
+	s.wantOutput(procedures(s.t)[moveNode], "follow the restart procedure instead")
+	for _, server := range append(s.replicas(), s.masters()...) {
+		pod := s.podOf(server)
+		sentinel := without(pod, s.servers())[0]
+		id := sentinel.must("SENTINEL", "MYID")
+		s.follow(restartGroup, remember(server), typed, func(*step) { s.moveMachine(pod) }, typed)
+
+		// A replica would recover without its files, but a Sentinel's ID is stored only there.
+		s.wantOutput(sentinel.must("SENTINEL", "MYID"), id)
+	}
+}
+
+// A cluster's machine runs a master and a replica of each other shard, which all move at once.
+func moveClusterMachine(s *site) {
+	servers := s.zone(1)
+	master := without(servers, s.replicas())[0]
+	onEachServer := func(st *step) {
+		st.commands = s.commandsOf(restartCluster, 1) + st.commands
+		for _, server := range servers {
+			st.run(server.as()...)
+		}
+	}
+
+	s.wantOutput(procedures(s.t)[moveNode], "step 2 for every server on the machine before you stop any")
+	s.follow(restartCluster, remember(master), onEachServer, func(*step) { s.moveMachine(servers) }, onEachServer, typed)
+}
+
+// moveMachine stops the servers and any Sentinel of one machine, and starts them at the same addresses in new
+// directories, which stand in for the new machine.
+func (s *site) moveMachine(servers []*machine) {
+	s.t.Helper()
+	if len(without(servers, s.masters())) < len(servers) {
+		s.t.Fatal("the machine still runs a master")
+	}
+	shutDown(servers...)
+	s.wantLocks()
+
+	for _, m := range servers {
+		old := m.dir
+		m.dir += "-moved"
+		testutil.Must(s.t, os.Rename(old, m.dir))
+		m.editConf(regexp.QuoteMeta(old), m.dir)
+	}
+	boot(servers...)
 }
 
 func cloneAll(s *site) {

@@ -29,7 +29,7 @@ var tours = []tour{
 		name: "Sentinel with TLS", setUp: secure(sentinelGroup),
 		harmless: []func(*site){
 			(*site).renewPassword, (*site).renew, (*site).replaceAuthority, reconfigureGroup, restoreGroupsDefaultUser,
-			restartWholeGroup, addAndRemoveReplica, renameGroup,
+			renewOneExpired, moveWholeGroup, addAndRemoveReplica, renameGroup,
 		},
 		disruptive: []func(*site){renewExpired, failOverWithDowntime, killFailover, loseMaster, separateInPlace, leaveGroup},
 	},
@@ -43,7 +43,7 @@ var tours = []tour{
 	},
 	{
 		name: "cluster with TLS", setUp: secure(clusterWithReplicas(2)),
-		harmless:   []func(*site){(*site).renewPassword, (*site).replaceAuthority, moveSlotAndBack, restartClusterMaster},
+		harmless:   []func(*site){(*site).renewPassword, (*site).replaceAuthority, moveSlotAndBack, moveClusterMachine},
 		disruptive: []func(*site){loseMaster, loseTwoMasters, separateInPlace, leaveGroup},
 	},
 	{
@@ -147,19 +147,34 @@ func loseDurableData(s *site) {
 
 // The Sentinels' certificates have expired, so the check that precedes each restart cannot pass.
 func renewExpired(s *site) {
-	restartWith := func(lifetime time.Duration) {
-		s.signer.lifetime = lifetime
-		s.signer.issue(s.t, s.path("node"))
-		for _, m := range s.sentinels() {
-			shutDown(m)
-			boot(m)
-		}
-	}
-	restartWith(-time.Minute)
+	s.restartWithCertificate(-time.Minute, s.sentinels()...)
 	s.wantOutput(s.exits(1, "redlock status --can-stop "+s.sentinels()[0].addr()), "expired")
 	s.wantOutput(procedures(s.t)[renewCertificates], "restart them without waiting")
-	restartWith(year)
+	s.restartWithCertificate(year, s.sentinels()...)
 	s.awaitReady()
+}
+
+// Only one Sentinel's certificate has expired, so the check that precedes its restart blames that very Sentinel.
+func renewOneExpired(s *site) {
+	s.awaitReady()
+	expired := s.sentinels()[0]
+	s.restartWithCertificate(-time.Minute, expired)
+	s.wantOutput(s.exits(1, "redlock status --can-stop "+expired.addr()), "the Sentinel at "+expired.addr())
+	s.wantLocks()
+
+	s.wantOutput(procedures(s.t)[renewCertificates], "Do the same if it keeps blaming the very Sentinel")
+	s.restartWithCertificate(year, expired)
+	s.awaitReady()
+}
+
+// restartWithCertificate restarts Sentinels one at a time with a new certificate, without waiting for the group.
+func (s *site) restartWithCertificate(lifetime time.Duration, sentinels ...*machine) {
+	s.signer.lifetime = lifetime
+	s.signer.issue(s.t, s.path("node"))
+	for _, m := range sentinels {
+		shutDown(m)
+		boot(m)
+	}
 }
 
 func reconfigureGroup(s *site) {

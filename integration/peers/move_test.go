@@ -72,8 +72,8 @@ func withLock(ctx context.Context, locker *redlock.Locker, key string, d time.Du
 	return work(ctx)
 }
 
-// A service under load migrates from redsync by following the manual. No request fails, and no two
-// requests hold the same key at once.
+// A service under load migrates from redsync directly to Fenced mode, with steps 2 and 4 of "Move from Plain
+// to Fenced" around the rollout. No request fails, and no two requests hold the same key at once.
 func TestMoveFromRedsync(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -90,6 +90,7 @@ func TestMoveFromRedsync(t *testing.T) {
 			t.Parallel()
 			s := startService(t, way.layout)
 			s.prepareNodes()
+			s.mode = redlock.Fenced
 			if s.rename = way.rename; s.rename != "" || way.layout == testbed.Cluster {
 				s.deploy(s.withBoth)
 			}

@@ -94,6 +94,13 @@ func (s databaseSite) database(node, number int) *redis.Client {
 	return testutil.Client(s, &redis.Options{Addr: s.bed.Addrs()[node], DB: number})
 }
 
+// storeSettings begins to set up a database as a node, but stores no configuration.
+func (s databaseSite) storeSettings(node, number int) {
+	settings := schema.Settings{MaxTTL: brief.MaxTTL, Nodes: len(s.urls)}
+	_, err := schema.ReadInfo(s.Context(), s.database(node, number), settings, schema.Update{Settings: true})
+	testutil.Must(s, err)
+}
+
 func (s databaseSite) awaitAllGranting(l *redlock.Locker) {
 	s.Helper()
 	testutil.Until(s, "all nodes to grant locks", func() bool {
@@ -179,11 +186,9 @@ func TestMistypedDatabasesWithANewServer(t *testing.T) {
 // The first client has exited during the first restart wait, so the nodes have no configuration yet.
 func TestMistypedDatabasesDuringTheSetup(t *testing.T) {
 	inDatabaseSites(t, func(s databaseSite) {
-		first := dial(s, s.addrs(2, 2, 2), brief)
-		for range 2 { // The second check sets up new nodes.
-			_, _ = first.Check(s.Context())
+		for node := range 3 {
+			s.storeSettings(node, 2)
 		}
-		testutil.Must(s, first.Close())
 		s.wantRefusal(dial(s, s.addrs(0, 0, 2), brief), 2)
 
 		s.awaitAllGranting(dial(s, s.addrs(2, 2, 2), brief))
@@ -260,8 +265,7 @@ func TestMistypedDatabasesWithSettings(t *testing.T) {
 	inDatabaseSites(t, func(s databaseSite) {
 		ready(s, s.addrs(2, 2, 2), brief)
 		for node := range 2 {
-			_, err := schema.ReadInfo(s.Context(), s.database(node, 0), schema.Settings{MaxTTL: brief.MaxTTL, Nodes: 3}, schema.Update{Settings: true})
-			testutil.Must(s, err)
+			s.storeSettings(node, 0)
 		}
 		s.wantRefusal(dial(s, s.addrs(0, 0, 2), brief), 2)
 	})

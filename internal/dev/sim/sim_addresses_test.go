@@ -3,6 +3,7 @@ package sim
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"math/rand/v2"
@@ -14,6 +15,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/timing"
@@ -243,14 +245,26 @@ func (w *simulation) awaitSettledAddresses(r *rand.Rand) {
 
 	// A superseded server may have to finish one restart wait before it can begin the next.
 	limit := 2*restartWait(w.maxTTL) + 3*slack
+	err := awaitAllNodes(processes, limit)
+	if err != nil && w.exchanges() && newcomer.emptyMovedServers() {
+		err = awaitAllNodes(processes, limit)
+	}
+	if err != nil {
+		w.broken("every node is usable %v after its address has settled: %v", limit, err)
+	}
+}
+
+// awaitAllNodes returns an error for each process that has not locked on all nodes within limit.
+func awaitAllNodes(processes []*process, limit time.Duration) error {
 	deadline := time.Now().Add(limit)
+	errs := make([]error, len(processes))
 	var all sync.WaitGroup
-	for _, p := range processes {
+	for i, p := range processes {
 		all.Go(func() {
 			for err := p.lockOnAllNodes(); err != nil; err = p.lockOnAllNodes() {
 				if time.Now().After(deadline) {
 					health, _ := p.locker.Check(context.Background())
-					w.broken("every node is usable %v after its address has settled: %v: %v: %v", limit, p, err, health.Nodes)
+					errs[i] = fmt.Errorf("%v: %v: %v", p, err, health.Nodes)
 					return
 				}
 				time.Sleep(time.Second)
@@ -258,6 +272,35 @@ func (w *simulation) awaitSettledAddresses(r *rand.Rand) {
 		})
 	}
 	all.Wait()
+	return errors.Join(errs...)
+}
+
+// emptyMovedServers empties the servers that have displaced a node, and reports whether doctor has found any.
+//
+// An empty or superseded server can become the other node during an exchange, and then returns to its own address
+// with that identity. The node that is listed there needs an operator; see inspect/doctor_swapped.go.
+func (p *process) emptyMovedServers() bool {
+	d := inspect.To(p.options(), p.cfg, func() (*redlock.Locker, error) { return p.dial(), nil })
+	defer d.Close()
+
+	addrs := make(map[inspect.Level][]string)
+	for _, f := range d.Diagnose(context.Background()).Findings {
+		if f.Check == "addresses" {
+			addrs[f.Level] = append(addrs[f.Level], f.Node)
+		}
+	}
+	vacated, moved := addrs[inspect.Problem], addrs[inspect.Note]
+	if len(vacated) == 0 {
+		return false
+	}
+
+	for _, n := range p.list() {
+		if own := addrsOf(n); slices.Contains(moved, own[0]) || slices.Contains(moved, own[1]) {
+			p.note("doctor finds another node's server at the address of %s, and it restarts empty", names([]*memory.Node{n}))
+			p.master(n).Restart(true)
+		}
+	}
+	return true
 }
 
 // lockOnAllNodes locks a new key, and returns an error unless the server at each node's address grants it.

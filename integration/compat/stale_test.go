@@ -22,6 +22,8 @@ func (d database) testStaleHolders(t *testing.T) {
 			_, err := d.Exec("INSERT INTO accounts (id, balance) VALUES ('" + key + "', 0)")
 			must(t, err)
 			holder := lockFor(t, first, c.holder, key)
+			// If a slow node has granted a larger token, only a renewal shows the nodes that the holder won without it.
+			must(t, holder.Extend(t.Context()))
 			rival := lockFor(t, second, c.rival, key)
 			checkStale(t, 0, d.follow(t, c.holder, holder), false)
 			checkStale(t, 1, d.follow(t, c.rival, rival), false)

@@ -246,7 +246,7 @@ func (w *simulation) awaitSettledAddresses(r *rand.Rand) {
 	// A superseded server may have to finish one restart wait before it can begin the next.
 	limit := 2*restartWait(w.maxTTL) + 3*slack
 	err := awaitAllNodes(processes, limit)
-	if err != nil && w.exchanges() && newcomer.emptyMovedServers() {
+	if err != nil && w.exchanges() && newcomer.relistSwapped() {
 		err = awaitAllNodes(processes, limit)
 	}
 	if err != nil {
@@ -275,32 +275,47 @@ func awaitAllNodes(processes []*process, limit time.Duration) error {
 	return errors.Join(errs...)
 }
 
-// emptyMovedServers empties the servers that have displaced a node, and reports whether doctor has found any.
+var advisedList = regexp.MustCompile(`redlock nodes set (\S+)`)
+
+// relistSwapped follows doctor's advice for a displaced node, and reports whether doctor has found one.
 //
 // An empty or superseded server can become the other node during an exchange, and then returns to its own address
 // with that identity. The node that is listed there needs an operator; see inspect/doctor_swapped.go.
-func (p *process) emptyMovedServers() bool {
+func (p *process) relistSwapped() bool {
+	p.replaceFormerServers()
+
+	ctx := context.Background()
 	d := inspect.To(p.options(), p.cfg, func() (*redlock.Locker, error) { return p.dial(), nil })
 	defer d.Close()
-
-	addrs := make(map[inspect.Level][]string)
-	for _, f := range d.Diagnose(context.Background()).Findings {
-		if f.Check == "addresses" {
-			addrs[f.Level] = append(addrs[f.Level], f.Node)
-		}
-	}
-	vacated, moved := addrs[inspect.Problem], addrs[inspect.Note]
-	if len(vacated) == 0 {
+	found := d.Diagnose(ctx).Findings
+	at := slices.IndexFunc(found, func(f inspect.Finding) bool { return f.Check == "addresses" && f.Level == inspect.Problem })
+	if at < 0 {
 		return false
 	}
 
-	for _, n := range p.list() {
-		if own := addrsOf(n); slices.Contains(moved, own[0]) || slices.Contains(moved, own[1]) {
-			p.note("doctor finds another node's server at the address of %s, and it restarts empty", names([]*memory.Node{n}))
-			p.master(n).Restart(true)
+	for _, command := range advisedList.FindAllStringSubmatch(found[at].Do, -1) {
+		p.note("doctor advises %s", command[0])
+		if err := d.Change(ctx, strings.Split(command[1], ","), schema.Settings{}, func(inspect.Step) {}); err != nil {
+			p.broken("doctor's advice restores a displaced node: %s: %v", command[0], err)
 		}
 	}
 	return true
+}
+
+// replaceFormerServers empties each server whose successor is at another node's address. Doctor reports the two as
+// copies, and nodes set refuses to run beside them. Servers with the same generation stay, because that violates R2.
+func (w *simulation) replaceFormerServers() {
+	for _, n := range w.list() {
+		own := identityOf(w.master(n))
+		isSuccessor := func(other *memory.Node) bool {
+			i := identityOf(w.master(other))
+			return i.id == own.id && i.generation > own.generation
+		}
+		if slices.ContainsFunc(w.list(), isSuccessor) {
+			w.note("the superseded server of %s is replaced with an empty one", names([]*memory.Node{n}))
+			w.master(n).Restart(true)
+		}
+	}
 }
 
 // lockOnAllNodes locks a new key, and returns an error unless the server at each node's address grants it.

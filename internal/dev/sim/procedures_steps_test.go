@@ -334,6 +334,18 @@ func (s *site) rescue(with data, endangered []keyState) {
 		s.ledger.rescued(endangered, s.given, restartWait(s.listTTL))
 		s.audit()
 		s.checkTold(endangered, fmt.Sprint(found.Findings))
+		s.tryShielded(endangered)
+	}
+}
+
+// tryShielded tries to lock the jobs that only a restart wait protects. They expire too soon for a random call to find them.
+func (s *site) tryShielded(endangered []keyState) {
+	for _, state := range endangered {
+		if s.ledger.state(state.now).shielded {
+			p := s.launch(0, s.r)
+			s.try(p, state.now, s.r, false)
+			_ = p.close()
+		}
 	}
 }
 

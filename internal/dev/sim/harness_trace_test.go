@@ -33,7 +33,8 @@ func replayed(t *testing.T, seed uint64, simulation func(*testing.T)) {
 	inBubble(t, simulation)
 }
 
-// A seed always produces the same history, even after other simulations have run.
+// A seed always produces the same history, even after other simulations have run. make sim runs this
+// test in a process of its own, because only a process's first simulation finds the caches empty.
 func TestReplay(t *testing.T) {
 	if !chance.Exact {
 		t.Skip("needs the overlay of package replay, which make sim has")

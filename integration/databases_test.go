@@ -134,6 +134,14 @@ func TestMistypedDatabases(t *testing.T) {
 			s.wantRefusal(dial(s, s.addrs(databases...), brief), 2)
 		}
 
+		// The ticket seems to be on only one node, but doctor must not advise freeing it.
+		d, err := inspect.Open(s.addrs(0, 0, 2), brief)
+		testutil.Must(s, err)
+		defer d.Close()
+		if found := fmt.Sprint(d.Diagnose(s.Context()).Findings); !strings.Contains(found, "is in database 2") || strings.Contains(found, "orders/1") {
+			s.Errorf("doctor found %s, want the right database and nothing about the ticket", found)
+		}
+
 		if health, err := right.Check(s.Context()); health.Granting() != 3 {
 			s.Errorf("the right client got %+v and %v", health, err)
 		}

@@ -11,7 +11,7 @@ const (
 	OneURLProblem = "the addresses look like one URL with several hosts, but commas separate nodes: TLS, a password, " +
 		"a database or a parameter applies only to its own address"
 	OneURLAdvice = "write a full URL for each node, and never change the database of one that is in use: " +
-		"if redis://A,B,C/2 grants locks, write redis://A/0,redis://B/0,redis://C/2. " +
+		"if all clients use redis://A,B,C/2 and it grants locks, write redis://A/0,redis://B/0,redis://C/2. " +
 		"For several Sentinels, write redis://HOST:PORT/DATABASE?master_name=NAME&addr=HOST:PORT"
 )
 

@@ -16,7 +16,8 @@ import (
 // authority is a CA for tests.
 type authority struct {
 	tls.Certificate
-	lifetime time.Duration // of the certificates that it issues
+	lifetime     time.Duration // of the certificates that it issues
+	isForServers bool          // they are not valid for clients, although the manual asks for that
 }
 
 const year = 365 * 24 * time.Hour
@@ -35,6 +36,9 @@ func (a authority) issue(t *testing.T, path string) tls.Certificate {
 		NotAfter: time.Now().Add(a.lifetime),
 		// The manual asks for these usages. A certificate that lists none would be valid for any.
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+	}
+	if a.isForServers {
+		names.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}
 	}
 	for last := range byte(8) {
 		names.IPAddresses = append(names.IPAddresses, net.IP{127, 0, 0, 1 + last})

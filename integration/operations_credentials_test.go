@@ -199,6 +199,38 @@ func TestRenewAnExpiredCertificate(t *testing.T) {
 	s.exits(0, "redlock run orders/42 -- true")
 }
 
+// A renewal with certificates that are valid only for servers seems to succeed, because the servers stay connected
+// to each other. Doctor must name each of them, unless the servers would accept it, and renewing again must help.
+func renewForServersOnly(s *site) {
+	const warning = "is valid only for servers"
+	mistaken := *s.signer
+	mistaken.isForServers = true
+	mistaken.issue(s.t, s.path("node"))
+	for _, m := range s.servers() {
+		s.exits(0, s.commandsOf(renewCertificates, 1), "NODE", m.cli())
+	}
+
+	output := s.exits(0, "redlock doctor --json")
+	s.wantOutput(output, "the node's certificate "+warning)
+	for _, m := range s.replicas() {
+		s.wantOutput(output, m.addr()+" "+warning)
+	}
+
+	// Only a cluster's bus still verifies certificates.
+	for _, m := range s.servers() {
+		m.must("CONFIG", "SET", "tls-auth-clients", "no")
+	}
+	output = s.exits(0, "redlock doctor --json")
+	if inCluster := len(s.sentinels()) == 0; strings.Contains(output, warning) != inCluster {
+		s.t.Errorf("with tls-auth-clients no, doctor says\n%s", output)
+	}
+	for _, m := range s.servers() {
+		m.must("CONFIG", "SET", "tls-auth-clients", "yes")
+	}
+
+	s.renew()
+}
+
 // renew issues new certificates from the site's CA to the servers, the Sentinels and the clients.
 func (s *site) renew() {
 	var node tls.Certificate

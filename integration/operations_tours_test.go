@@ -36,14 +36,14 @@ var tours = []tour{
 	{
 		name: "Sentinel with TLS in Plain mode", setUp: inPlainMode(secure(sentinelGroup)),
 		harmless: []func(*site){
-			(*site).renewPassword, (*site).renew, (*site).replaceAuthority, reconfigureGroup, restoreGroupsDefaultUser,
+			(*site).renewPassword, renewForServersOnly, (*site).replaceAuthority, reconfigureGroup, restoreGroupsDefaultUser,
 			restartWholeGroup, rollOutGroup,
 		},
 		disruptive: []func(*site){failOverWithDowntime, killFailover, loseMaster, switchToMasters},
 	},
 	{
 		name: "cluster with TLS", setUp: secure(clusterWithReplicas(2)),
-		harmless:   []func(*site){(*site).renewPassword, (*site).replaceAuthority, moveSlotAndBack, moveClusterMachine},
+		harmless:   []func(*site){(*site).renewPassword, renewForServersOnly, (*site).replaceAuthority, moveSlotAndBack, moveClusterMachine},
 		disruptive: []func(*site){loseMaster, loseTwoMasters, separateInPlace, leaveGroup},
 	},
 	{

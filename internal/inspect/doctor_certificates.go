@@ -32,6 +32,7 @@ const renewBefore = 21 * 24 * time.Hour
 const expiryWhy = "clients cannot connect once it has expired"
 
 // checkTLS reports a node whose certificate is not verified, and warns if it or the client's is about to expire.
+// It also calls [findings.checkUsage] for the node's certificate.
 func (found *findings) checkTLS(ctx context.Context, n *node.Node) {
 	secure := n.Client().Options().TLSConfig
 	if secure == nil {
@@ -41,9 +42,12 @@ func (found *findings) checkTLS(ctx context.Context, n *node.Node) {
 		found.add("tls", Note, "the node's certificate is not verified", "an attacker between the client and the node could grant the same lock twice", advice.Verify)
 	}
 
-	if expiry := expiryText(n.Certificates(ctx)); expiry != "" {
+	chain := n.Certificates(ctx)
+	if expiry := expiryText(chain); expiry != "" {
 		found.add("certificate", Warning, "the node's certificate "+expiry, expiryWhy, advice.RenewCertificate)
 	}
+	found.checkUsage(ctx, "the node's certificate", chain, n)
+
 	for _, own := range secure.Certificates {
 		if expiry := expiryText([]*x509.Certificate{own.Leaf}); expiry != "" {
 			found.add("certificate", Warning, "the client's certificate "+expiry, expiryWhy, advice.RenewCertificate)
@@ -65,6 +69,35 @@ func expiryText(chain []*x509.Certificate) string {
 	return ""
 }
 
+// checkUsage warns if a member of a Sentinel group or cluster has a certificate that the others reject when it
+// connects to them. Many CAs issue such certificates, and open connections hide them until the next failover.
+// It assumes that the member is configured like its master, and says nothing if it cannot read that configuration.
+func (found *findings) checkUsage(ctx context.Context, subject string, chain []*x509.Certificate, master *node.Node) {
+	inCluster := access.IsTag(master.Addr())
+	hasPeers := inCluster || access.BySentinel(master.Addr())
+	if !hasPeers || len(chain) == 0 || isValidForClients(chain[0]) {
+		return
+	}
+
+	if peersVerifyCertificate(master.Client().ConfigGet(ctx, "tls-*").Val(), inCluster) {
+		found.add("certificate", Warning, subject+" is valid only for servers, but must also be valid for clients",
+			"the other servers reject its new connections, so replication stops at the next restart or failover", advice.RenewCertificate)
+	}
+}
+
+// isValidForClients reports whether Redis accepts c from a client. A certificate that lists no usage allows any.
+func isValidForClients(c *x509.Certificate) bool {
+	return len(c.ExtKeyUsage) == 0 || slices.Contains(c.ExtKeyUsage, x509.ExtKeyUsageClientAuth)
+}
+
+// peersVerifyCertificate reports whether servers with the given settings verify each other's tls-cert-file when
+// they accept a connection. A cluster's bus does so regardless of tls-auth-clients.
+func peersVerifyCertificate(config map[string]string, inCluster bool) bool {
+	onReplication := config["tls-replication"] == "yes" && config["tls-auth-clients"] != "no"
+	onBus := inCluster && config["tls-cluster"] == "yes"
+	return config["tls-client-cert-file"] == "" && (onReplication || onBus)
+}
+
 // peer is a server or a Sentinel that is not a node's current master.
 type peer struct {
 	node string // the address of the node that it belongs to, or "" in a cluster
@@ -74,6 +107,7 @@ type peer struct {
 	// doctor does not know, if at all, so a certificate that is not valid for addr is no fault.
 	isDialed bool
 	options  *redis.Options
+	master   *node.Node // the node through which doctor has found it
 }
 
 // checkPeerCertificates reads the certificates of the nodes' replicas and Sentinels, and of a cluster's other servers.
@@ -89,7 +123,13 @@ func (d *Deployment) checkPeerCertificates(ctx context.Context, nodes []Node, su
 
 	return slices.Concat(parallel.Map(peers, func(p peer) []Finding {
 		chain, rejected := d.readCertificates(ctx, p.options)
-		return p.check(chain, rejected)
+		found := p.check(chain, rejected)
+		found.checkUsage(ctx, p.subject(), chain, p.master)
+
+		for i := range found {
+			found[i].Node = p.node
+		}
+		return found
 	})...)
 }
 
@@ -105,6 +145,7 @@ func (d *Deployment) peersOf(ctx context.Context, n Node, surveys []groupSurvey)
 			if options, err := access.ServerOf(given, "tcp", addr); err == nil {
 				p.addr = addr
 				p.options = options
+				p.master = n.at
 				peers = append(peers, p)
 			}
 		}
@@ -226,18 +267,15 @@ func (d *Deployment) readCertificates(ctx context.Context, o *redis.Options) (ch
 }
 
 // check warns if the peer's chain is about to expire, or if clients reject it.
-func (p peer) check(chain []*x509.Certificate, rejected error) []Finding {
-	var found findings
-	subject := fmt.Sprintf("the certificate of the %s at %s", p.role, p.addr)
+func (p peer) check(chain []*x509.Certificate, rejected error) (found findings) {
 	if expiry := expiryText(chain); expiry != "" {
-		found.add("certificate", Warning, subject+" "+expiry, expiryWhy, advice.RenewCertificate)
+		found.add("certificate", Warning, p.subject()+" "+expiry, expiryWhy, advice.RenewCertificate)
 	} else if rejected != nil && p.isDialed {
-		found.add("certificate", Warning, fmt.Sprintf("%s is not valid for this client: %v", subject, rejected),
+		found.add("certificate", Warning, fmt.Sprintf("%s is not valid for this client: %v", p.subject(), rejected),
 			"clients cannot connect to it, although they may have to after a failure", advice.RenewCertificate)
-	}
-
-	for i := range found {
-		found[i].Node = p.node
 	}
 	return found
 }
+
+// subject names the peer's certificate in a finding.
+func (p peer) subject() string { return fmt.Sprintf("the certificate of the %s at %s", p.role, p.addr) }

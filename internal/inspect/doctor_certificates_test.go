@@ -3,6 +3,7 @@ package inspect
 import (
 	"crypto/x509"
 	"errors"
+	"maps"
 	"testing"
 	"time"
 )
@@ -36,5 +37,30 @@ func TestPeerCertificates(t *testing.T) {
 	} {
 		p := peer{role: "replica", addr: "b:1", isDialed: c.isDialed}
 		wantFindings(t, name, p.check(c.chain, c.rejected), c.want...)
+	}
+}
+
+// A certificate that is valid only for servers is harmless unless another server verifies it as a client's.
+func TestPeersVerifyCertificate(t *testing.T) {
+	type settings = map[string]string
+	for name, c := range map[string]struct {
+		changes            settings
+		inGroup, inCluster bool
+	}{
+		"the manual's settings":         {nil, true, true},
+		"optional client certificates":  {settings{"tls-auth-clients": "optional"}, true, true},
+		"no client certificates":        {settings{"tls-auth-clients": "no"}, false, true},
+		"a separate client certificate": {settings{"tls-client-cert-file": "client.crt"}, false, false},
+		"TLS only for clients":          {settings{"tls-replication": "no", "tls-cluster": "no"}, false, false},
+	} {
+		config := settings{"tls-replication": "yes", "tls-cluster": "yes", "tls-auth-clients": "yes", "tls-client-cert-file": ""}
+		maps.Copy(config, c.changes)
+		if inGroup, inCluster := peersVerifyCertificate(config, false), peersVerifyCertificate(config, true); inGroup != c.inGroup || inCluster != c.inCluster {
+			t.Errorf("%s: got %t in a group and %t in a cluster, want %t and %t", name, inGroup, inCluster, c.inGroup, c.inCluster)
+		}
+	}
+
+	if peersVerifyCertificate(nil, true) {
+		t.Error("got true for a server that refuses CONFIG GET")
 	}
 }

@@ -303,6 +303,36 @@ func TestMistypedDatabasesAfterAnEarlierTakeover(t *testing.T) {
 	})
 }
 
+// A mistyped client has set up an empty server in another database, so the right list is refused there. Doctor must
+// still copy a ticket among the other nodes.
+func TestRepairBesideAWrongDatabase(t *testing.T) {
+	skipIfShort(t)
+	t.Parallel()
+	s := databaseSite{T: t, bed: start(t, testbed.Spec{Nodes: 5})}
+	for _, addr := range s.bed.Addrs() {
+		s.urls = append(s.urls, "redis://"+addr+"/DB")
+	}
+	right := s.addrs(0, 0, 0, 0, 2)
+	holder := ready(t, right, brief)
+	_, err := lock(t, holder, "orders/1").DetachFor(t.Context(), time.Hour)
+	testutil.Must(t, err)
+	testutil.Must(t, holder.Close())
+
+	testutil.Must(t, s.database(0, 0).FlushDB(t.Context()).Err())
+	mistyped := dial(t, s.addrs(2, 0, 0, 0, 2), brief)
+	s.awaitAllGranting(mistyped)
+	testutil.Must(t, mistyped.Close())
+
+	testutil.Must(t, s.database(1, 0).FlushDB(t.Context()).Err())
+	d, err := inspect.Open(right, brief)
+	testutil.Must(t, err)
+	defer d.Close()
+	testutil.Until(t, "doctor to copy the ticket", func() bool {
+		found := fmt.Sprint(d.Diagnose(t.Context()).Findings)
+		return strings.Contains(found, "is in database 2") && s.database(1, 0).Exists(t.Context(), "orders/1").Val() == 1
+	})
+}
+
 // A change of nodes is refused with a mistyped list, and keeps each node's database with a correct one.
 func TestChangeWithMixedDatabases(t *testing.T) {
 	skipIfShort(t)

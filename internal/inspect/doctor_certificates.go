@@ -69,9 +69,9 @@ func expiryText(chain []*x509.Certificate) string {
 	return ""
 }
 
-// checkUsage warns if a member of a Sentinel group or cluster has a certificate that the others reject when it
+// checkUsage warns if a server of a Sentinel group or cluster has a certificate that the others reject when it
 // connects to them. Many CAs issue such certificates, and open connections hide them until the next failover.
-// It assumes that the member is configured like its master, and says nothing if it cannot read that configuration.
+// It assumes that the server is configured like its master, and says nothing if it cannot read that configuration.
 func (found *findings) checkUsage(ctx context.Context, subject string, chain []*x509.Certificate, master *node.Node) {
 	inCluster := access.IsTag(master.Addr())
 	hasPeers := inCluster || access.BySentinel(master.Addr())
@@ -124,7 +124,9 @@ func (d *Deployment) checkPeerCertificates(ctx context.Context, nodes []Node, su
 	return slices.Concat(parallel.Map(peers, func(p peer) []Finding {
 		chain, rejected := d.readCertificates(ctx, p.options)
 		found := p.check(chain, rejected)
-		found.checkUsage(ctx, p.subject(), chain, p.master)
+		if p.role != "Sentinel" { // Its settings cannot be read. It restarts to load a certificate, so a wrong one shows at once.
+			found.checkUsage(ctx, p.subject(), chain, p.master)
+		}
 
 		for i := range found {
 			found[i].Node = p.node

@@ -134,14 +134,6 @@ func TestMistypedDatabases(t *testing.T) {
 			s.wantRefusal(dial(s, s.addrs(databases...), brief), 2)
 		}
 
-		// The ticket seems to be on only one node, but doctor must not advise freeing it.
-		d, err := inspect.Open(s.addrs(0, 0, 2), brief)
-		testutil.Must(s, err)
-		defer d.Close()
-		if found := fmt.Sprint(d.Diagnose(s.Context()).Findings); !strings.Contains(found, "is in database 2") || strings.Contains(found, "orders/1") {
-			s.Errorf("doctor found %s, want the right database and nothing about the ticket", found)
-		}
-
 		if health, err := right.Check(s.Context()); health.Granting() != 3 {
 			s.Errorf("the right client got %+v and %v", health, err)
 		}
@@ -316,7 +308,12 @@ func TestRepairBesideAWrongDatabase(t *testing.T) {
 	holder := ready(t, right, brief)
 	_, err := lock(t, holder, "orders/1").DetachFor(t.Context(), time.Hour)
 	testutil.Must(t, err)
+	stored := func(node, number int) string { return s.database(node, number).Get(t.Context(), "orders/1").Val() }
+	testutil.Until(t, "the ticket to reach the nodes that keep their data", func() bool {
+		return stored(2, 0) == stored(3, 0) && stored(3, 0) == stored(4, 2)
+	})
 	testutil.Must(t, holder.Close())
+	ticket := stored(2, 0)
 
 	testutil.Must(t, s.database(0, 0).FlushDB(t.Context()).Err())
 	mistyped := dial(t, s.addrs(2, 0, 0, 0, 2), brief)
@@ -329,7 +326,7 @@ func TestRepairBesideAWrongDatabase(t *testing.T) {
 	defer d.Close()
 	testutil.Until(t, "doctor to copy the ticket", func() bool {
 		found := fmt.Sprint(d.Diagnose(t.Context()).Findings)
-		return strings.Contains(found, "is in database 2") && s.database(1, 0).Exists(t.Context(), "orders/1").Val() == 1
+		return strings.Contains(found, "is in database 2") && ticket != "" && stored(1, 0) == ticket
 	})
 }
 

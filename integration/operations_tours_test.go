@@ -162,7 +162,7 @@ func renewOneExpired(s *site) {
 	s.wantOutput(s.exits(1, "redlock status --can-stop "+expired.addr()), "the Sentinel at "+expired.addr())
 	s.wantLocks()
 
-	s.wantOutput(procedures(s.t)[renewCertificates], "Don't wait if it keeps blaming the very Sentinel")
+	s.wantOutput(procedures(s.t)[renewCertificates], "keeps blaming the Sentinel that you are about to restart")
 	s.restartWithCertificate(year, expired)
 	s.awaitReady()
 }

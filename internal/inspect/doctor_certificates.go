@@ -81,7 +81,7 @@ func (found *findings) checkUsage(ctx context.Context, subject string, chain []*
 
 	if peersVerifyCertificate(master.Client().ConfigGet(ctx, "tls-*").Val(), inCluster) {
 		found.add("certificate", Warning, subject+" is valid only for servers, but must also be valid for clients",
-			"the other servers reject new connections from its server, which therefore cannot rejoin them after a restart or failover", advice.RenewCertificate)
+			"the other servers reject this server's new connections, so it cannot rejoin them after a restart or failover", advice.RenewCertificate)
 	}
 }
 

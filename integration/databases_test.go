@@ -295,6 +295,33 @@ func TestMistypedDatabasesAfterAnEarlierTakeover(t *testing.T) {
 	})
 }
 
+// A mistyped client has been the first to reach two empty servers, so its databases can keep taking over. Doctor's
+// advice puts an end to that.
+func TestMistypedDatabasesAfterAnEmptyRestart(t *testing.T) {
+	inDatabaseSites(t, func(s databaseSite) {
+		testutil.Must(s, ready(s, s.addrs(2, 2, 2), brief).Close())
+		for node := range 2 {
+			testutil.Must(s, s.database(node, 2).FlushDB(s.Context()).Err())
+		}
+		mistyped := dial(s, s.addrs(0, 0, 2), brief)
+		s.awaitAllGranting(mistyped)
+		testutil.Must(s, mistyped.Close())
+		s.awaitAllGranting(dial(s, s.addrs(2, 2, 2), brief))
+
+		d, err := inspect.Open(s.addrs(2, 2, 2), brief)
+		testutil.Must(s, err)
+		defer d.Close()
+		if found := fmt.Sprint(d.Diagnose(s.Context()).Findings); !strings.Contains(found, "also stored in database 0") {
+			s.Fatalf("doctor has not found the other database: %s", found)
+		}
+
+		for node := range 2 {
+			testutil.Must(s, s.database(node, 0).Del(s.Context(), schema.MetaKey, schema.NodesKey).Err())
+		}
+		s.wantRefusal(dial(s, s.addrs(0, 0, 2), brief), 2)
+	})
+}
+
 // A mistyped client has set up an empty server in another database, so the right list is refused there. Doctor must
 // still copy a ticket among the other nodes.
 func TestRepairBesideAWrongDatabase(t *testing.T) {

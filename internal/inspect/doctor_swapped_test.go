@@ -40,13 +40,10 @@ func linesOf(d Diagnosis) (lines []string) {
 // restores all nodes while a lease and a ticket stay valid.
 func TestAdviceForSwappedAddresses(t *testing.T) {
 	lists := regexp.MustCompile(`nodes set (\S+) and then redlock nodes set (\S+) `)
-	for name, c := range map[string]struct {
-		hosts, order, lost, vacated string
-		losesLeases                 bool // the fault itself does, so the holder starts afterward
-	}{
-		"two swap":       {"abc", "bac", "a", "b", false},
-		"three rotate":   {"abc", "bca", "a", "c", true},
-		"two pairs swap": {"abcde", "badce", "ac", "bd", false},
+	for name, c := range map[string]struct{ hosts, order, lost, vacated string }{
+		"two swap":       {"abc", "bac", "a", "b"},
+		"three rotate":   {"abc", "bca", "a", "c"},
+		"two pairs swap": {"abcde", "badce", "ac", "bd"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			onNetwork(t, c.hosts, "", func(n *network) {
@@ -60,9 +57,6 @@ func TestAdviceForSwappedAddresses(t *testing.T) {
 				}
 				n.rearrange(c.hosts, c.order)
 				time.Sleep(2 * redlock.DefaultMaxTTL)
-				if c.losesLeases {
-					held = testutil.Lock(n.T, n.client(c.hosts), "held")
-				}
 
 				found := n.open(c.hosts).Diagnose(n.Context())
 				if got := linesOf(found); !slices.Equal(got, addrs(c.hosts)) {

@@ -117,7 +117,7 @@ func (p *process) serve(ctx context.Context, h *workload.Holding) {
 	for ctx.Err() == nil && h.Lease.Err() == nil {
 		h.Keep(ctx, h.Lease.TTL()/3)
 		if p.cfg.NoRenew {
-			_ = h.Lease.Extend(ctx) // a failure surfaces when the lease expires
+			_ = h.TrustDuring(func() error { return h.Lease.Extend(ctx) }) // a failure surfaces when the lease expires
 		}
 	}
 	if timing.Sleep(ctx, 1) {

@@ -1,6 +1,7 @@
 package inspect
 
 import (
+	"context"
 	"errors"
 	"regexp"
 	"slices"
@@ -99,6 +100,38 @@ func TestAdviceForSwappedAddresses(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A displaced node and an empty one leave no majority, so the list cannot be changed. The manual says to empty the
+// moved server instead.
+func TestSwapWithoutAMajority(t *testing.T) {
+	onNetwork(t, "abc", "", func(n *network) {
+		n.servers['a'].Restart(true)
+		n.servers['c'].Restart(true)
+		n.rearrange("abc", "bac")
+		l := n.client("abc")
+		lock := func() error {
+			ctx, cancel := context.WithTimeout(n.Context(), 5*time.Minute)
+			defer cancel()
+			_, err := l.Lock(ctx, "k")
+			return err
+		}
+		if err := lock(); !errors.Is(err, redlock.ErrNoQuorum) {
+			n.Fatalf("got %v, want no quorum", err)
+		}
+
+		for _, f := range n.open("abc").Diagnose(n.Context()).Findings {
+			if f.Check == "addresses" && f.Level == Note {
+				n.hosts[f.Node[0]].Restart(true)
+			}
+		}
+
+		testutil.Must(n, lock())
+		n.visit("abc")
+		if found := n.open("abc").Diagnose(n.Context()); found.Granting != 3 || found.Count(Problem) > 0 {
+			n.Errorf("got %+v after following the manual", found.Findings)
+		}
+	})
 }
 
 // Servers that have kept their data vote at any address, so doctor only mentions the swap.

@@ -284,13 +284,19 @@ var advisedList = regexp.MustCompile(`redlock nodes set (\S+)`)
 func (p *process) relistSwapped() bool {
 	p.replaceFormerServers()
 
-	ctx := context.Background()
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
+	defer cancel()
 	d := inspect.To(p.options(), p.cfg, func() (*redlock.Locker, error) { return p.dial(), nil })
 	defer d.Close()
-	found := d.Diagnose(ctx).Findings
+	diagnosis := d.Diagnose(ctx)
+	found := diagnosis.Findings
 	at := slices.IndexFunc(found, func(f inspect.Finding) bool { return f.Check == "addresses" && f.Level == inspect.Problem })
 	if at < 0 {
 		return false
+	}
+	if diagnosis.Granting <= len(p.list())/2 {
+		p.emptyMovedServers(found)
+		return true
 	}
 
 	for _, command := range advisedList.FindAllStringSubmatch(found[at].Do, -1) {
@@ -300,6 +306,20 @@ func (p *process) relistSwapped() bool {
 		}
 	}
 	return true
+}
+
+// emptyMovedServers follows docs/operations.md for a displaced node beside which no majority is left.
+func (p *process) emptyMovedServers(found []inspect.Finding) {
+	for _, n := range p.list() {
+		addrs := addrsOf(n)
+		hasMoved := func(f inspect.Finding) bool {
+			return f.Check == "addresses" && f.Level == inspect.Note && slices.Contains(addrs[:], f.Node)
+		}
+		if slices.ContainsFunc(found, hasMoved) {
+			p.note("the moved server of %s restarts empty", names([]*memory.Node{n}))
+			p.master(n).Restart(true)
+		}
+	}
 }
 
 // replaceFormerServers empties each server whose successor is at another node's address. Doctor reports the two as

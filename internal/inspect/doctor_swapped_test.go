@@ -41,10 +41,13 @@ func linesOf(d Diagnosis) (lines []string) {
 // restores all nodes while a lease and a ticket stay valid.
 func TestAdviceForSwappedAddresses(t *testing.T) {
 	lists := regexp.MustCompile(`nodes set (\S+) and then redlock nodes set (\S+) `)
-	for name, c := range map[string]struct{ hosts, order, lost, vacated string }{
-		"two swap":       {"abc", "bac", "a", "b"},
-		"three rotate":   {"abc", "bca", "a", "c"},
-		"two pairs swap": {"abcde", "badce", "ac", "bd"},
+	for name, c := range map[string]struct {
+		hosts, order, lost, vacated string
+		losesLeases                 bool // the fault itself does, so the holder starts afterward
+	}{
+		"two swap":       {"abc", "bac", "a", "b", false},
+		"three rotate":   {"abc", "bca", "a", "c", true},
+		"two pairs swap": {"abcde", "badce", "ac", "bd", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			onNetwork(t, c.hosts, "", func(n *network) {
@@ -58,6 +61,9 @@ func TestAdviceForSwappedAddresses(t *testing.T) {
 				}
 				n.rearrange(c.hosts, c.order)
 				time.Sleep(2 * redlock.DefaultMaxTTL)
+				if c.losesLeases {
+					held = testutil.Lock(n.T, n.client(c.hosts), "held")
+				}
 
 				found := n.open(c.hosts).Diagnose(n.Context())
 				if got := linesOf(found); !slices.Equal(got, addrs(c.hosts)) {
@@ -102,8 +108,8 @@ func TestAdviceForSwappedAddresses(t *testing.T) {
 	}
 }
 
-// A displaced node and an empty one leave no majority, so the list cannot be changed. The manual says to empty the
-// moved server instead.
+// A displaced node and an empty one leave no majority, so the list cannot be changed. The manual says to delete the
+// moved server's identity instead.
 func TestSwapWithoutAMajority(t *testing.T) {
 	onNetwork(t, "abc", "", func(n *network) {
 		n.servers['a'].Restart(true)
@@ -122,7 +128,7 @@ func TestSwapWithoutAMajority(t *testing.T) {
 
 		for _, f := range n.open("abc").Diagnose(n.Context()).Findings {
 			if f.Check == "addresses" && f.Level == Note {
-				n.hosts[f.Node[0]].Restart(true)
+				n.hosts[f.Node[0]].Execute([]string{"DEL", schema.MetaKey, schema.NodesKey})
 			}
 		}
 

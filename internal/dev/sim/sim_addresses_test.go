@@ -295,7 +295,7 @@ func (p *process) relistSwapped() bool {
 		return false
 	}
 	if diagnosis.Granting <= len(p.list())/2 {
-		p.emptyMovedServers(found)
+		p.resetMovedServers(found)
 		return true
 	}
 
@@ -308,16 +308,16 @@ func (p *process) relistSwapped() bool {
 	return true
 }
 
-// emptyMovedServers follows docs/operations.md for a displaced node beside which no majority is left.
-func (p *process) emptyMovedServers(found []inspect.Finding) {
+// resetMovedServers follows docs/operations.md for a displaced node when no majority is left.
+func (p *process) resetMovedServers(found []inspect.Finding) {
 	for _, n := range p.list() {
 		addrs := addrsOf(n)
 		hasMoved := func(f inspect.Finding) bool {
 			return f.Check == "addresses" && f.Level == inspect.Note && slices.Contains(addrs[:], f.Node)
 		}
 		if slices.ContainsFunc(found, hasMoved) {
-			p.note("the moved server of %s restarts empty", names([]*memory.Node{n}))
-			p.master(n).Restart(true)
+			p.note("the moved server of %s loses its identity", names([]*memory.Node{n}))
+			p.master(n).Execute([]string{"DEL", schema.MetaKey, schema.NodesKey})
 		}
 	}
 }

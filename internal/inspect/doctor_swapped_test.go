@@ -122,8 +122,8 @@ func TestSwapWithoutAMajority(t *testing.T) {
 			_, err := l.Lock(ctx, "k")
 			return err
 		}
-		if err := lock(); !errors.Is(err, redlock.ErrNoQuorum) {
-			n.Fatalf("got %v, want no quorum", err)
+		if err := lock(); !errors.Is(err, redlock.ErrNoQuorum) || !strings.Contains(err.Error(), "until all nodes have responded") {
+			n.Fatalf("got %v, want the error that the manual quotes", err)
 		}
 
 		for _, f := range n.open("abc").Diagnose(n.Context()).Findings {

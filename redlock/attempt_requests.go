@@ -105,7 +105,8 @@ func (a *attempt) renewalRequest(now clock.Instant, e *protocol.Effect) *node.Re
 }
 
 // renewalTTL returns the TTL that a renewal sets. A job's key lasts until a fixed time after its grant,
-// so that the next scheduled run finds it free even if this one never records its end.
+// so that the next scheduled run finds it free even if this one never records its end. A pause during the
+// grant postpones that time, because it cannot be told from a pause before the call.
 func (a *attempt) renewalTTL(now clock.Instant) time.Duration {
 	age := a.machine.LeastAge(now).Truncate(time.Millisecond)
 	return max(a.machine.KeyTTL(now), a.keepTTL-age)

@@ -15,37 +15,32 @@ import (
 
 // This file keeps the project's README in step with the code and the benchmark results.
 
-var update = flag.Bool("update", false, "rewrite the line numbers and figures in the README")
+var update = flag.Bool("update", false, "rewrite the figures in the README")
 
-// functionLink matches a link such as [`Type.method`](file.go#L12), and captures the name and the file.
-var functionLink = regexp.MustCompile("\\[`([\\w.]+)`\\]\\(([\\w/]+\\.go)#L\\d+\\)")
+// functionLink matches a link such as [`Type.method`](file.go), and captures the name and the file.
+var functionLink = regexp.MustCompile("\\[`([\\w.]+)`\\]\\(([\\w/]+\\.go)\\)")
 
-// Each step of the algorithm links to the line that declares its function.
+// Each step of the algorithm links to the file that declares its function.
 func TestREADMELinksToFunctions(t *testing.T) {
-	readme := read(t, "README.md")
-	links := functionLink.FindAllStringSubmatch(readme, -1)
-	if len(links) < 6 || len(links) != strings.Count(readme, ".go#L") {
-		t.Errorf("got %d links to functions, want one for each step, and a function's name on every link to a line", len(links))
+	links := functionLink.FindAllStringSubmatch(read(t, "README.md"), -1)
+	if len(links) < 6 {
+		t.Errorf("got %d links to functions, want one for each step", len(links))
 	}
 
 	for _, link := range links {
 		name, file := link[1], link[2]
-		line := declarationLine(read(t, file), name)
-		if line == 0 {
+		if !declares(read(t, file), name) {
 			t.Errorf("%s does not declare %s", file, name)
-			continue
 		}
-		checkREADME(t, link[0], fmt.Sprintf("[`%s`](%s#L%d)", name, file, line))
 	}
 }
 
-// declarationLine returns the line of source that declares "function" or "Type.method", or 0 if none does.
-func declarationLine(source, name string) int {
+// declares reports whether source declares "function" or "Type.method".
+func declares(source, name string) bool {
 	if receiver, method, isMethod := strings.Cut(name, "."); isMethod {
 		name = `\(\w+ \*?` + receiver + `\) ` + method
 	}
-	declaration := regexp.MustCompile(`^func ` + name + `\(`)
-	return slices.IndexFunc(strings.Split(source, "\n"), declaration.MatchString) + 1
+	return regexp.MustCompile(`(?m)^func ` + name + `\(`).MatchString(source)
 }
 
 // Every figure in the README's comparison with redsync is the one that make bench-peers has recorded.

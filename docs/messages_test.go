@@ -113,7 +113,7 @@ func quotedMessages(page string) (messages []string) {
 
 // Advice names only procedures that the manual has. TestOperationsAreCovered checks that each has a test.
 func TestNamedProceduresExist(t *testing.T) {
-	pages := read(t, "docs/operations.md") + read(t, "docs/migrating.md")
+	pages := read(t, "docs/operations.md") + read(t, "docs/migrating.md") + Deploy
 	found := regexp.MustCompile(`"([^"]+)" in the manual`).FindAllStringSubmatch(printedTexts(t), -1)
 	if len(found) == 0 {
 		t.Fatal("no message names a procedure")

@@ -16,9 +16,9 @@ const (
 	separateClone = "Make a clone a separate deployment"
 )
 
-// move follows the procedure for n. start starts the new server on a spare machine, which then takes over
+// moveByFiles follows the procedure for n. The new server starts on a spare machine, which then takes over
 // n's port and place.
-func (s *site) move(n, spare *machine, start func()) {
+func (s *site) moveByFiles(n, spare *machine) {
 	s.t.Helper()
 	n.must("SET", appKey, appValue)
 	s.follow(moveNode,
@@ -30,7 +30,10 @@ func (s *site) move(n, spare *machine, start func()) {
 			}
 			s.waitIfPlain(st)
 		},
-		func(*step) { start() },
+		func(*step) {
+			testutil.Must(s.t, os.Rename(n.dir, spare.dir))
+			boot(spare)
+		},
 		func(*step) { takePlace(spare, n) },
 		typed,
 	)
@@ -45,27 +48,9 @@ func moveAllByFiles(s *site) {
 	}
 }
 
-func (s *site) moveByFiles(n, spare *machine) {
-	s.t.Helper()
-	s.move(n, spare, func() {
-		testutil.Must(s.t, os.Rename(n.dir, spare.dir))
-		boot(spare)
-	})
-}
-
-func moveByReplication(s *site) {
-	s.open(3)
-	n, spare := s.nodes[1], s.machines[3]
-	s.addReplicas(n, spare)
-	s.move(n, spare, func() {
-		s.wantOutput(procedures(s.t)[moveNode], "promote it with `REPLICAOF NO ONE`")
-		spare.must("REPLICAOF", "NO", "ONE")
-	})
-}
-
 // Each machine of a Sentinel group moves during the restart procedure, the master's last.
 func moveWholeGroup(s *site) {
-	s.wantOutput(procedures(s.t)[moveNode], "follow the restart procedure instead")
+	s.wantOutput(read(s.t, operationsPage), "follow the restart procedure instead")
 	for _, server := range append(s.replicas(), s.masters()...) {
 		pod := s.podOf(server)
 		sentinel := without(pod, s.servers())[0]
@@ -88,7 +73,7 @@ func moveClusterMachine(s *site) {
 		}
 	}
 
-	s.wantOutput(procedures(s.t)[moveNode], "step 2 for every server on the machine before you stop any")
+	s.wantOutput(read(s.t, operationsPage), "step 2 for every server on the machine before you stop any")
 	s.follow(restartCluster, remember(master), onEachServer, func(*step) { s.moveMachine(servers) }, onEachServer, typed)
 }
 

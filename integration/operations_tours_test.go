@@ -320,7 +320,11 @@ func loseMaster(s *site) {
 	s.giveUp(s.keptKeys()...)
 	crash(s.grouped...)
 
-	s.follow(noMajority,
+	procedure := recoverGroup
+	if isCluster {
+		procedure = recoverShard
+	}
+	s.follow(procedure,
 		func(st *step) {
 			s.waitIfPlain(st)
 			boot(without(s.grouped, []*machine{lost})...)
@@ -333,15 +337,15 @@ func loseMaster(s *site) {
 				}
 				return nil
 			})
-
+		},
+		func(*step) {
 			if isCluster {
 				s.joinCluster(lost, successor)
 			} else {
 				s.joinGroup(lost)
 			}
 		},
-		typed,
-		s.unlessPlain(typed),
+		finishRecovery,
 	)
 	s.awaitReady()
 	if isCluster {
@@ -357,19 +361,20 @@ func loseTwoMasters(s *site) {
 	s.giveUp(s.keptKeys()...)
 	crash(s.grouped...)
 
-	s.follow(noMajority,
+	s.follow(recoverShard,
 		func(st *step) {
 			boot(without(s.grouped, lost)...)
 			for _, m := range successors {
 				s.exits(0, "admin "+m.cli()+" "+st.says("CLUSTER FAILOVER TAKEOVER"))
 			}
+		},
+		func(*step) {
 			for i, m := range successors {
 				s.await("a promotion", func() error { return m.shows("role:master", "INFO", "replication") })
 				s.joinCluster(lost[i], m)
 			}
 		},
-		typed,
-		typed,
+		finishRecovery,
 	)
 	s.awaitReady()
 	s.giveBack(lost)

@@ -22,7 +22,7 @@ import (
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
-// This file runs the procedures from operations.md that restart all servers of a Sentinel group or a
+// This file runs the procedures from docs/deploy that restart all servers of a Sentinel group or a
 // cluster. The tests in deploy_test.go call them on the servers that they have set up.
 
 var fullRestart = flag.Bool("full-restart", false,

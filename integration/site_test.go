@@ -171,7 +171,7 @@ const (
 // exportReplicas matches the command that the manual says to leave out in Plain mode.
 var exportReplicas = regexp.MustCompile(`export REDLOCK_REPLICAS=\d*`)
 
-// shell returns a shell that runs the opening block of operations.md and then commands. It applies the
+// shell returns a shell that runs the block of "Set up your shell" and then commands. It applies the
 // given replacement pairs, and substitutes the manual's addresses, paths and durations.
 func (s *site) shell(ctx context.Context, commands string, pairs ...string) *exec.Cmd {
 	s.t.Helper()
@@ -186,7 +186,7 @@ func (s *site) shell(ctx context.Context, commands string, pairs ...string) *exe
 		name := "10.0.0." + strconv.Itoa(i+1)
 		pairs = append(pairs, "admin "+name, "admin "+m.cli(), "-h "+name, "-h "+m.cli(), name, m.addr())
 	}
-	first := firstBlock(s.t, operationsPage, "sh")
+	first := shellSetup(s.t)
 	script := strings.NewReplacer(threeNodes, addresses(s.nodes), "/etc/redlock/", s.dir+"/").Replace(first)
 	for _, variable := range s.exports {
 		script += "export " + variable + "\n"

@@ -464,6 +464,24 @@ func TestQuickRetries(t *testing.T) {
 	}
 }
 
+// With either translation of Obtain's unlimited retries, Lock outwaits the MaxWait of the guide's configuration.
+func TestWaitLikeObtain(t *testing.T) {
+	t.Parallel()
+	const d = 30 * time.Second
+	for maxWait, want := range map[time.Duration]error{5 * time.Second: redlock.ErrHeld, 0: nil, d: nil} {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := redlocktest.Start(t, 1)
+			cfg := redlock.Config{Mode: redlock.Plain, MaxWait: 5 * time.Second}
+			lock(t, nodes.Locker(cfg).WithExpiry(12*time.Second), "k")
+
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			_, err := nodes.Locker(cfg).WithMaxWait(maxWait).WithExpiry(d).Lock(ctx, "k")
+			wantErr(t, err, want)
+		})
+	}
+}
+
 // The guide's way to fail early waits for a holder, but not for a server.
 func TestFailEarly(t *testing.T) {
 	t.Parallel()

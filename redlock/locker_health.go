@@ -73,7 +73,7 @@ func (l *Locker) Check(ctx context.Context) (Health, error) {
 		}
 		h.Nodes = append(h.Nodes, NodeHealth{
 			Addr:    f.Addr,
-			Err:     f.Err,
+			Err:     l.explain(members, f.Node, f.Err),
 			RTT:     f.RTT,
 			Wait:    f.Info.RestartWait(),
 			Version: f.Info.Version,
@@ -188,7 +188,7 @@ func (l *Locker) Init(ctx context.Context) error {
 	}
 
 	for _, n := range members.Voters {
-		errs[n.Index] = l.hints.Explain(n.Addr(), errs[n.Index])
+		errs[n.Index] = l.explain(members, n, errs[n.Index])
 	}
 	return errorOfAny("init", errNotGranting, members, errs)
 }

@@ -24,3 +24,13 @@ func CopyCredentials[O redis.Options | redis.ClusterOptions](to *redis.Options, 
 		}
 	}
 }
+
+// HasCredentials reports whether o sets any authentication option.
+func HasCredentials(o *redis.Options) bool {
+	for _, name := range credentialFields {
+		if value := reflect.ValueOf(o).Elem().FieldByName(name); value.IsValid() && !value.IsZero() {
+			return true
+		}
+	}
+	return false
+}

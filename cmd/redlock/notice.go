@@ -1,0 +1,118 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"slices"
+	"sync"
+
+	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/members"
+	"github.com/quorumlock/quorumlock/internal/node/connection"
+)
+
+// noticeLevel classifies the library's warnings. A subcommand prints those of one level and above.
+type noticeLevel int
+
+const (
+	routineNotice noticeLevel = iota // nothing is at risk, so run --quiet omits it
+	lockNotice                       // a key could get two holders
+	tlsNotice                        // the password is at risk, which no subcommand's result shows
+)
+
+// notice is the log handler for the command's clients. It prints only the one-time warnings that a
+// client's addresses or settings should be changed, because the command prints all errors itself.
+type notice struct {
+	slog.Handler
+	stderr io.Writer
+	addrs  []string // the client's configured addresses
+
+	level           noticeLevel
+	warnsOfReplicas bool // whether to print members.ReplicasUnset
+
+	printedTLS sync.Map // by message, because a subcommand can have several clients
+}
+
+// tlsLogger returns the logger for a subcommand that reports the nodes' state itself.
+func tlsLogger(stderr io.Writer) *slog.Logger {
+	return slog.New(&notice{Handler: slog.DiscardHandler, stderr: stderr, level: tlsNotice})
+}
+
+func (*notice) Enabled(context.Context, slog.Level) bool { return true }
+
+func (n *notice) Handle(_ context.Context, r slog.Record) error {
+	values := make(map[string]string)
+	r.Attrs(func(a slog.Attr) bool {
+		values[a.Key] = a.Value.String()
+		return true
+	})
+
+	level, text := n.describe(r.Message, values)
+	isRepeated := false
+	if level == tlsNotice {
+		_, isRepeated = n.printedTLS.LoadOrStore(r.Message, true)
+	}
+	if text != "" && level >= n.level && !isRepeated {
+		fmt.Fprint(n.stderr, text)
+	}
+	return nil
+}
+
+// describe rewords a warning for the command's users. The text is empty if the warning is never printed.
+func (n *notice) describe(message string, values map[string]string) (_ noticeLevel, text string) {
+	wrapped := func(format string, args ...any) string { return entry("redlock:", plain, fmt.Sprintf(format, args...)) }
+
+	switch {
+	case message == members.Unencrypted:
+		return tlsNotice, wrapped("connected to %s without TLS, so any password is sent in clear text: "+
+			"give every node its own rediss:// address", values["node"])
+	case message == members.Unverified:
+		return tlsNotice, wrapped("connected to %s without verifying its TLS certificate: "+
+			"give every node its own rediss:// address and CA", values["node"])
+
+	case message == members.FewerReplicas:
+		return lockNotice, message + ": see redlock nodes\n"
+	case message == members.MissingReplicas:
+		return lockNotice, wrapped("%s", replicasAdvice(values["nodes"]))
+	case message == members.ReplicasUnset && n.warnsOfReplicas:
+		return lockNotice, wrapped("%s has replicas but Replicas is 0, so a failover can give a key two holders. "+
+			"Run redlock nodes set --replicas %s, and set REDLOCK_REPLICAS=%[2]s for every client; "+
+			"a node with only one replica then grants no locks while either server is down. "+
+			"To accept the risk and silence this warning, run redlock nodes set --replicas 0. "+
+			`See "Change the number of replicas" in the manual.`, values["node"], values["replicas"])
+	case message == members.TwoServers:
+		return lockNotice, wrapped("%s %v", values["node"], members.ErrTwoServers)
+	case message == members.ShortMaxTTL:
+		return lockNotice, fmt.Sprintf("%s, %s: set --max-ttl or REDLOCK_MAX_TTL\n", message, values["nodes"])
+
+	case message == members.FellBack:
+		return routineNotice, wrapped("using %s instead of %s", values["using"], values["node"])
+	case message == members.Outdated && values["using"] != "":
+		return routineNotice, wrapped("this client's node addresses are out of date, or slow to respond: using %s instead of %s; "+
+			"see redlock nodes", values["using"], values["instead_of"])
+	case message == members.Outdated && n.allAmong(access.Split(values["nodes"])):
+		return routineNotice, "redlock: this client's address list is incomplete: see redlock nodes\n"
+	case message == members.Outdated:
+		return routineNotice, message + ": see redlock nodes\n"
+	}
+	return routineNotice, ""
+}
+
+// replicasAdvice explains why clients should set Replicas even though they follow the nodes' setting.
+func replicasAdvice(replicas any) string {
+	return fmt.Sprintf("set Config.Replicas or REDLOCK_REPLICAS=%v on every client. If a master restarts empty, a client "+
+		"without the setting re-initializes it unsafely, and a failover can then give a key two holders", replicas)
+}
+
+// allAmong reports whether every configured address belongs to one of the nodes.
+func (n *notice) allAmong(nodes []string) bool {
+	options, _ := access.Options(n.addrs, nil) // parse them the same way as the client
+	for _, o := range options {
+		if !slices.Contains(nodes, connection.Addr(o)) {
+			return false
+		}
+	}
+	return true
+}

@@ -1,0 +1,87 @@
+package members
+
+import (
+	"crypto/tls"
+	"net"
+	"strings"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/node/connection"
+)
+
+// This file chooses the go-redis options for an address from a configuration, which stores no credentials.
+
+// optionsFor returns the options for connecting to addrs[0]. Any other addresses belong to the same member.
+//
+// The credentials, TLS settings and Dialer are those that the client was given for that server. What it was not
+// given comes from the first given node, and so does the database.
+func (g *Group) optionsFor(addrs ...string) *redis.Options {
+	first, own := g.given[0], g.givenAt(addrs...)
+	if own == nil {
+		return withAddr(first, addrs[0])
+	}
+
+	transport, login := first, first
+	if hasOwnTransport(own, first) {
+		transport = own
+	}
+	if access.HasCredentials(own) {
+		login = own
+	}
+
+	o := withAddr(transport, addrs[0])
+	access.CopyCredentials(o, login)
+	o.DB = first.DB
+	return o
+}
+
+// givenAt returns the options of the first of addrs that the client was given, or nil.
+func (g *Group) givenAt(addrs ...string) *redis.Options {
+	for _, addr := range addrs {
+		for _, o := range g.given {
+			if connection.Addr(o) == addr {
+				return o
+			}
+		}
+	}
+	return nil
+}
+
+// hasOwnTransport reports whether o says more about how to connect than it would inherit from first.
+func hasOwnTransport(o, first *redis.Options) bool {
+	if o.TLSConfig == nil {
+		return access.OwnDialer(o)
+	}
+	return first.TLSConfig == nil || !isDefaultTLS(o.TLSConfig)
+}
+
+// isDefaultTLS reports whether c is what a rediss:// address without parameters stands for.
+func isDefaultTLS(c *tls.Config) bool {
+	hasCertificate := c.Certificates != nil || c.GetClientCertificate != nil
+	changesVerification := c.RootCAs != nil || c.ServerName != "" || c.InsecureSkipVerify || hasOwnVerifier(c)
+	return !hasCertificate && !changesVerification
+}
+
+// withAddr returns a copy of o that connects to addr.
+func withAddr(o *redis.Options, addr string) *redis.Options {
+	other := *o
+	if o.Addr == access.FailoverAddr { // A failover client's Dialer ignores the address.
+		other.Dialer = nil
+	}
+
+	host, _, err := net.SplitHostPort(o.Addr)
+	verifiesHost := o.TLSConfig != nil && o.TLSConfig.ServerName == host
+	if err == nil && verifiesHost {
+		other.TLSConfig = o.TLSConfig.Clone()
+		other.TLSConfig.ServerName = "" // The dialer takes the name from the new address.
+	}
+
+	other.Addr = addr
+	other.Network = "tcp"
+	if strings.HasPrefix(addr, "/") {
+		other.Network = "unix"
+	}
+	return &other
+}

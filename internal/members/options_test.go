@@ -1,0 +1,40 @@
+package members
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/quorumlock/quorumlock/internal/access"
+)
+
+// A server is contacted with the settings of its own address, and inherits the rest from the first address.
+func TestOptionsFor(t *testing.T) {
+	for given, want := range map[string]string{
+		"redis://u:1@a":                 "u:1 db0",
+		"redis://u:1@a,d":               "u:1 db0",
+		"redis://u:1@a,redis://:4@d":    ":4 db0",
+		"redis://:1@a,redis://:4@alias": ":4 db0",
+		"redis://:1@a/2,redis://:4@d":   ":4 db2",
+		"redis://:1@a,rediss://d":       ":1 db0 tls:",
+		"/socket,rediss://:4@d":         ":4 db0 tls:",
+
+		"rediss://:1@a?tls_server_name=x,d":                            ":1 db0 tls:x",
+		"rediss://:1@a?tls_server_name=x,redis://:4@d":                 ":4 db0 tls:x",
+		"rediss://:1@a?tls_server_name=x,rediss://d":                   ":1 db0 tls:x",
+		"rediss://:1@a?tls_server_name=x,rediss://d?tls_server_name=y": ":1 db0 tls:y",
+	} {
+		options, err := access.Options(access.Split(given), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		o := (&Group{given: options}).optionsFor("d:6379", "alias:6379")
+		got := fmt.Sprintf("%s:%s db%d", o.Username, o.Password, o.DB)
+		if o.TLSConfig != nil {
+			got += " tls:" + o.TLSConfig.ServerName
+		}
+		if got != want || o.Addr != "d:6379" || o.Network != "tcp" {
+			t.Errorf("%s: got %q at %s %s, want %q", given, got, o.Network, o.Addr, want)
+		}
+	}
+}

@@ -1,0 +1,191 @@
+package redlock_test
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"net"
+	"net/http/httptest"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/members"
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// tlsSite has three in-memory nodes on real sockets, whose list stores their TLS ports. In an address, $A, $B and $C
+// stand for those ports, $a, $b and $c for the ports without TLS, $socket for A's socket, and $ca for the CA's file.
+type tlsSite struct {
+	*testing.T
+	names map[string]string
+}
+
+func startTLSSite(t *testing.T, server *tls.Config) tlsSite {
+	dir, err := os.MkdirTemp("", "") // t.TempDir can be too long for a socket.
+	testutil.Must(t, err)
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	ca := filepath.Join(dir, "ca")
+	testutil.Must(t, os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificates[0].Certificate[0]}), 0o600))
+
+	s := tlsSite{t, map[string]string{"ca": url.QueryEscape(ca)}}
+	for name, n := range testutil.Start(t, "abc") {
+		s.serve(string(name), n, s.listen("tcp", "127.0.0.1:0"))
+		s.serve(strings.ToUpper(string(name)), n, tls.NewListener(s.listen("tcp", "127.0.0.1:0"), server))
+		if name == 'a' && strings.HasPrefix(dir, "/") {
+			s.serve("socket", n, s.listen("unix", dir+"/s"))
+		}
+	}
+
+	l, err := redlock.Dial(s.addrs("rediss://$A?tls_ca=$ca,rediss://$B?tls_ca=$ca,rediss://$C?tls_ca=$ca"), patient)
+	testutil.Must(t, err)
+	defer l.Close()
+	testutil.Must(t, l.Init(t.Context()))
+	return s
+}
+
+func (s tlsSite) listen(network, addr string) net.Listener {
+	l, err := net.Listen(network, addr)
+	testutil.Must(s, err)
+	s.Cleanup(func() { _ = l.Close() })
+	return l
+}
+
+func (s tlsSite) serve(name string, n *memory.Node, l net.Listener) {
+	s.names[name] = l.Addr().String()
+	go func() { _ = new(memory.Link).Relay(l, n.Connect, n.Name) }()
+}
+
+func (s tlsSite) addrs(list string) []string {
+	return strings.Split(os.Expand(list, func(name string) string { return s.names[name] }), ",")
+}
+
+// A client that has asked for TLS is told once if it gets less, and a node's error says so if that is why it fails.
+func TestWeakerTLSIsReported(t *testing.T) {
+	web := httptest.NewTLSServer(nil) // Only its certificate is needed.
+	web.Close()
+	server := &tls.Config{Certificates: web.TLS.Certificates}
+	shared := startTLSSite(t, server)
+
+	trusted := &tls.Config{RootCAs: x509.NewCertPool()}
+	trusted.RootCAs.AddCert(web.Certificate())
+	skips := &tls.Config{InsecureSkipVerify: true}
+	pinned := &tls.Config{InsecureSkipVerify: true, VerifyConnection: func(tls.ConnectionState) error { return nil }}
+	ownTLS := (&tls.Dialer{Config: trusted}).DialContext
+	hiddenTLS := func(ctx context.Context, network, addr string) (net.Conn, error) {
+		c, err := ownTLS(ctx, network, addr)
+		return struct{ net.Conn }{c}, err
+	}
+	tlsInNewClient := func(o *redis.Options) *redis.Client {
+		o.TLSConfig = trusted
+		return redis.NewClient(o)
+	}
+
+	type constructor func(t *testing.T, addrs []string, cfg redlock.Config) (*redlock.Locker, error)
+	dial := func(_ *testing.T, addrs []string, cfg redlock.Config) (*redlock.Locker, error) {
+		return redlock.Dial(addrs, cfg)
+	}
+	env := func(t *testing.T, addrs []string, cfg redlock.Config) (*redlock.Locker, error) {
+		t.Setenv("REDLOCK_ADDRS", strings.Join(addrs, ","))
+		return redlock.DialEnv(cfg)
+	}
+	client := func(o redis.UniversalOptions) constructor { // NewUniversal calls New or NewCluster.
+		return func(t *testing.T, addrs []string, cfg redlock.Config) (*redlock.Locker, error) {
+			o.Addrs = addrs
+			o.MaxRetries = -1
+			c := redis.NewUniversalClient(&o)
+			t.Cleanup(func() { _ = c.Close() })
+			return redlock.NewUniversal(c, cfg)
+		}
+	}
+	customCluster := func(t *testing.T, addrs []string, cfg redlock.Config) (*redlock.Locker, error) {
+		c := redis.NewClusterClient(&redis.ClusterOptions{Addrs: addrs, NewClient: tlsInNewClient})
+		t.Cleanup(func() { _ = c.Close() })
+		return redlock.NewCluster(c, cfg)
+	}
+
+	type options = redis.UniversalOptions
+	const unencrypted, unverified = members.Unencrypted, members.Unverified
+	const noTLS, ignored = "connected without TLS", "Config.TLS does not apply"
+	for name, c := range map[string]struct {
+		open        constructor
+		addrs       string
+		tls         *tls.Config
+		logs, fails string
+		learns      bool // the outcome concerns a node from the stored list, so Plain mode has none
+	}{
+		"no TLS at all":         {open: dial, addrs: "$a"},
+		"rediss":                {open: dial, addrs: "rediss://$A,rediss://$B", tls: trusted},
+		"DialEnv":               {open: env, addrs: "$A,$B,$C", tls: trusted},
+		"skip_verify by choice": {open: dial, addrs: "rediss://$A?tls_ca=$ca,rediss://$B?skip_verify=true"},
+		"a client with TLS":     {open: client(options{TLSConfig: trusted}), addrs: "$A", tls: trusted},
+		"its own verifier":      {open: client(options{TLSConfig: pinned}), addrs: "$A", tls: trusted},
+		"a Dialer with TLS":     {open: client(options{Dialer: ownTLS}), addrs: "$A", tls: trusted},
+		"a Dialer hides TLS":    {open: client(options{Dialer: hiddenTLS}), addrs: "$A", tls: trusted},
+		"a socket":              {open: dial, addrs: "rediss://$B,$socket", tls: trusted},
+
+		"host:port":         {open: dial, addrs: "$a,$b,$c", tls: trusted, logs: unencrypted},
+		"one rediss":        {open: env, addrs: "rediss://$A?tls_ca=$ca,$b,$c", logs: unencrypted},
+		"a plain client":    {open: client(options{}), addrs: "$a", tls: trusted, logs: unencrypted},
+		"a plain Dialer":    {open: client(options{TLSConfig: trusted, Dialer: new(net.Dialer).DialContext}), addrs: "$a", logs: unencrypted},
+		"no verification":   {open: client(options{TLSConfig: skips}), addrs: "$A", tls: trusted, logs: unverified},
+		"an ignored pin":    {open: client(options{TLSConfig: trusted}), addrs: "$A", tls: pinned, logs: unverified},
+		"skip_verify first": {open: dial, addrs: "rediss://$A?skip_verify=true,rediss://$B?tls_ca=$ca", logs: unverified, learns: true},
+
+		"a TLS port":        {open: dial, addrs: "redis://:sesame@$A", tls: trusted, logs: unencrypted, fails: noTLS},
+		"a socket first":    {open: dial, addrs: "$socket,rediss://$B?tls_ca=$ca", logs: unencrypted, fails: noTLS, learns: true},
+		"Sentinel":          {open: dial, addrs: "redis://$A?master_name=m", tls: trusted, logs: unencrypted, fails: noTLS},
+		"a cluster":         {open: dial, addrs: "redis://$A?cluster=true", tls: trusted, logs: unencrypted, fails: noTLS},
+		"a cluster client":  {open: client(options{IsClusterMode: true}), addrs: "$A", tls: trusted, logs: unencrypted, fails: noTLS},
+		"a failover client": {open: client(options{MasterName: "m"}), addrs: "$A", tls: trusted, fails: ignored},
+		"an ignored CA":     {open: client(options{TLSConfig: &tls.Config{}}), addrs: "$A", tls: trusted, fails: ignored},
+		"TLS in NewClient":  {open: customCluster, addrs: "$A", fails: "NewClient"},
+	} {
+		for _, mode := range []redlock.Mode{redlock.Fenced, redlock.Plain} {
+			if c.learns && mode == redlock.Plain {
+				continue
+			}
+			t.Run(fmt.Sprint(name, "/", mode), func(t *testing.T) {
+				site := shared
+				storesPlainPorts := strings.Contains(c.addrs, "$b,$c") && mode == redlock.Fenced
+				if storesPlainPorts {
+					site = startTLSSite(t, server)
+				}
+				if strings.Contains(c.addrs, "$socket") && site.names["socket"] == "" {
+					t.Skip("an address cannot name a socket on this system")
+				}
+				var log logBook
+				l, err := c.open(t, site.addrs(c.addrs), redlock.Config{Mode: mode, TLS: c.tls, NodeTimeout: patient.NodeTimeout, Logger: log.logger()})
+				testutil.Must(t, err)
+				health, _ := l.Check(t.Context())
+				_, err = l.TryLock(t.Context(), t.Name())
+				_ = l.Close() // It flushes the log.
+
+				logged := log.text.String()
+				for _, message := range []string{unencrypted, unverified} {
+					if count := strings.Count(logged, message); count > 1 || (count == 1) != (message == c.logs) {
+						t.Errorf("got the log %q, want %q once", logged, c.logs)
+					}
+				}
+				// A Fenced client without TLS also fails at the stored ports.
+				if c.fails == "" && mode == redlock.Plain {
+					testutil.Must(t, err)
+				}
+				if !strings.Contains(fmt.Sprint(health.Nodes), c.fails) || (!c.learns && !strings.Contains(fmt.Sprint(err), c.fails)) {
+					t.Errorf("got %v and %v, want %q", health.Nodes, err, c.fails)
+				}
+				if strings.Contains(fmt.Sprint(logged, err), "sesame") {
+					t.Errorf("the password is in %q or %q", logged, err)
+				}
+			})
+		}
+	}
+}

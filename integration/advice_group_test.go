@@ -496,6 +496,28 @@ var clusterAdvice = slowRows(clusterWithReplicas(2), []adviceRow{
 		},
 	},
 	{
+		name: "two masters on one machine", says: says(advice.MoveMasterBack), procedure: "Move a master back",
+		provoke: func(s *site) {
+			s.awaitReady()
+			s.giveBack([]*machine{s.replicaOf(s.masters()[0])})
+		},
+		follow: func(s *site, text string) {
+			replica := s.groupedWhere(func(m *machine) bool { return strings.Contains(text, m.addr()) })[0]
+			s.follow("Move a master back",
+				func(st *step) {
+					st.commands = s.commandsOf(restartCluster, 1)
+					remember(replica)(st)
+				},
+				func(*step) { s.exits(0, s.commandsOf(restartCluster, 4)+s.commandsOf(restartCluster, 5)) },
+			)
+			for zone := 1; zone <= 3; zone++ {
+				if masters := without(s.zone(zone), s.replicas()); len(masters) != 1 {
+					s.t.Errorf("zone %d has %d masters, want 1", zone, len(masters))
+				}
+			}
+		},
+	},
+	{
 		name: "a cluster's bare address", says: says(advice.UseClusterAddress), procedure: switchClients,
 		provoke: func(s *site) {
 			slot, err := s.masters()[0].do("CLUSTER", "KEYSLOT", "orders/last-job").Int()

@@ -30,6 +30,7 @@ var (
 var (
 	UseNewerDoctor = check("run doctor again with a newer version of redlock")
 	CheckShards    = check("also run doctor with the address of each shard")
+	CheckMachines  = check("check that the cluster's servers are up and spread over at least three machines, if it must survive the loss of one")
 	CheckProxy     = check("check that the proxy sends all keys to one server")
 	CheckSnapshots = check("run doctor once as a user that can run CONFIG GET, or check manually that the server has stop-writes-on-bgsave-error no")
 	// CheckSettings and ReadSettings take a list of settings.

@@ -232,4 +232,79 @@ var tlsAdvice = slowRows(mastersWithTLS, []adviceRow{
 			s.renew()
 		},
 	},
+	{
+		name: "a client certificate that expires", says: says(advice.RenewCertificate), reports: "the client's certificate expires",
+		procedure: renewCertificates,
+		setUp:     secure(fencedMasters(3)),
+		provoke: func(s *site) {
+			brief := *s.signer
+			brief.lifetime = time.Hour
+			brief.issue(s.t, s.path("client"))
+		},
+		follow: func(s *site, _ string) { s.renew() },
+	},
+	{
+		name: "a CA that expires and is not presented", says: says(advice.ReplaceCA), reports: "the node's certificate", procedure: replaceAuthority,
+		setUp: func(s *site) {
+			s.useTLS()
+			root := authorityFor(s.t, time.Hour, nil)
+			trust(s.t, s.path("ca.crt"), root)
+			s.issueFrom(authorityFor(s.t, year, &root.Certificate), "node", "client")
+			s.issueFrom(root)
+			s.setUp(3)
+		},
+		follow: func(s *site, _ string) { s.replaceAuthority() },
+	},
+	expiringIntermediate("node"),
+	expiringIntermediate("client"),
+	certificatesForNames("Sentinel", sentinelGroup),
+	certificatesForNames("a cluster", clusterWithReplicas(2)),
 })
+
+// issueFrom makes signer the site's CA, and has it issue certificates for a year to the given owners.
+func (s *site) issueFrom(signer authority, owners ...string) {
+	signer.lifetime = year
+	s.signer = &signer
+	for _, owner := range owners {
+		signer.issue(s.t, s.path(owner))
+	}
+}
+
+// loadCertificate makes every server present a new certificate from signer.
+func (s *site) loadCertificate(signer authority) {
+	signer.issue(s.t, s.path("node"))
+	for _, m := range without(s.all(), s.sentinels()) {
+		m.must("CONFIG", "SET", "tls-cert-file", s.path("node.crt"))
+	}
+}
+
+// expiringIntermediate returns the row for an intermediate CA that has signed the certificate of "node" or "client".
+func expiringIntermediate(owner string) adviceRow {
+	return adviceRow{
+		name: "an intermediate CA of the " + owner, says: says(advice.RenewChain), reports: owner + "'s certificate", procedure: renewCertificates,
+		setUp: secure(func(s *site) {
+			expiring := authorityFor(s.t, time.Hour, &s.signer.Certificate)
+			expiring.lifetime = year
+			expiring.issue(s.t, s.path(owner))
+			s.setUp(3)
+		}),
+		follow: func(s *site, _ string) {
+			s.issueFrom(authorityFor(s.t, year, &s.signer.Certificate))
+			s.renew()
+		},
+	}
+}
+
+// certificatesForNames returns the row for servers that are announced by IP addresses which their certificates lack.
+func certificatesForNames(name string, setUp func(*site)) adviceRow {
+	return adviceRow{
+		name: "certificates without IP addresses with " + name, says: says(advice.CertifyAddress), reports: "master", procedure: renewCertificates,
+		setUp: secure(setUp),
+		provoke: func(s *site) {
+			mistaken := *s.signer
+			mistaken.isForNames = true
+			s.loadCertificate(mistaken)
+		},
+		follow: func(s *site, _ string) { s.renew() },
+	}
+}

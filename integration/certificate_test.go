@@ -18,14 +18,26 @@ type authority struct {
 	tls.Certificate
 	lifetime     time.Duration // of the certificates that it issues
 	isForServers bool          // they are not valid for clients, although the manual asks for that
+	isForNames   bool          // they lack the IP addresses
+	chain        string        // follows them in their files
 }
 
 const year = 365 * 24 * time.Hour
 
 func newAuthority(t *testing.T) authority {
 	t.Helper()
-	own := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, NotAfter: time.Now().Add(year)}
-	return authority{Certificate: sign(t, own, nil), lifetime: time.Hour}
+	return authorityFor(t, year, nil)
+}
+
+// authorityFor returns a CA that expires after left. It is an intermediate one if it has a parent.
+func authorityFor(t *testing.T, left time.Duration, parent *tls.Certificate) authority {
+	t.Helper()
+	own := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, NotAfter: time.Now().Add(left)}
+	a := authority{Certificate: sign(t, own, parent), lifetime: time.Hour}
+	if parent != nil {
+		a.chain = asPEM("CERTIFICATE", a.Leaf.Raw)
+	}
+	return a
 }
 
 // issue writes a new certificate for localhost and the machines' loopback addresses to path.crt, and its key to path.key.
@@ -43,12 +55,15 @@ func (a authority) issue(t *testing.T, path string) tls.Certificate {
 	for last := range byte(8) {
 		names.IPAddresses = append(names.IPAddresses, net.IP{127, 0, 0, 1 + last})
 	}
+	if a.isForNames {
+		names.IPAddresses = nil
+	}
 	issued := sign(t, names, &a.Certificate)
 	key, err := x509.MarshalPKCS8PrivateKey(issued.PrivateKey)
 	if err != nil {
 		t.Fatal(err)
 	}
-	write(t, path+".crt", asPEM("CERTIFICATE", issued.Leaf.Raw))
+	write(t, path+".crt", asPEM("CERTIFICATE", issued.Leaf.Raw)+a.chain)
 	write(t, path+".key", asPEM("PRIVATE KEY", key))
 	return issued
 }
@@ -71,7 +86,7 @@ func sign(t *testing.T, template *x509.Certificate, signer *tls.Certificate) tls
 		t.Fatal(err)
 	}
 	template.Subject = pkix.Name{CommonName: rand.Text()}
-	template.NotBefore = time.Now().Add(-time.Hour)
+	template.NotBefore = time.Now().Add(-year) // Doctor judges the time that is left by the lifetime.
 	if signer == nil {
 		signer = &tls.Certificate{Leaf: template, PrivateKey: key}
 	}

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"runtime"
@@ -12,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -119,6 +121,60 @@ func TestEditedSampleFiles(t *testing.T) {
 				s.exits(0, asLocks+c.command)
 			})
 		}
+	}
+}
+
+// A group whose certificates are valid only for servers works with a second certificate from another CA.
+func TestSeparateClientCertificates(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	s := newSite(t)
+	s.maxTTL = redlock.DefaultTTL
+	s.useTLS()
+	public, private := newAuthority(t), newAuthority(t)
+	public.isForServers = true
+	trust(t, s.path("ca.crt"), public, private)
+	s.issueFrom(public, "node")
+	s.issueFrom(private, "client", "peer")
+	s.tlsConf += "tls-client-cert-file /etc/redis/peer.crt\ntls-client-key-file /etc/redis/peer.key\n"
+
+	sentinelGroup(s)
+	s.awaitReady()
+	s.wantOutput(s.exits(0, "redlock doctor"), "warnings: 0")
+}
+
+// idleModule is the source of a Redis module that does nothing. Like any module, it refuses to be loaded twice.
+const idleModule = `int RedisModule_OnLoad(void **ctx, void *argv, int argc) {
+	int (*find)(const char *, void *) = ctx[0], (*is_taken)(const char *);
+	void (*set_name)(void *, const char *, int, int);
+	find("RedisModule_IsModuleNameBusy", &is_taken);
+	find("RedisModule_SetModuleAttribs", &set_name);
+	if (is_taken("idle")) return 1;
+	set_name(ctx, "idle", 1, 1);
+	return 0;
+}`
+
+// The CONFIG REWRITE of a failover copies an included module into redis.conf. Once the module is loaded only there,
+// as the Sentinel page asks, the server restarts after any number of rewrites.
+func TestModulesSurviveARewrite(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	if _, err := exec.LookPath("cc"); err != nil {
+		missing(t, fmt.Errorf("%w: %w", testbed.ErrMissing, err))
+	}
+	write(t, s.path("idle.c"), idleModule)
+	s.exits(0, "cc -shared -fPIC -o idle.so idle.c")
+	write(t, s.path("modules.conf"), "loadmodule "+s.path("idle.so"))
+	m := s.machines[0]
+	m.ownConf = firstBlock(t, sentinelPage, "conf") + "include " + s.path("modules.conf")
+	startEmpty(m)
+
+	write(t, s.path("modules.conf"), "")
+	for range 2 {
+		m.must("CONFIG", "REWRITE")
+		shutDown(m)
+		boot(m)
+		s.wantOutput(m.must("MODULE", "LIST"), "idle")
 	}
 }
 

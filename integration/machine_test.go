@@ -35,8 +35,9 @@ type machine struct {
 	ownConf    string // replaces the site's redis.conf; written once, since the server may rewrite it
 	isSentinel bool
 
-	program string         // replaces redis-server, if set
-	clock   *testbed.Clock // replaces the machine's clock, if set
+	password string         // replaces the clients' password file, if set
+	program  string         // replaces redis-server, if set
+	clock    *testbed.Clock // replaces the machine's clock, if set
 
 	cmd     *exec.Cmd
 	process *testbed.Worker // nil if no server is running

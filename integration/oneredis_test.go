@@ -67,7 +67,13 @@ func (s *site) prepareOne(firstLock func(*step)) {
 		},
 		typed, // The site's shell already has the same address.
 		firstLock,
-		func(st *step) { s.wantOutput(st.run(), "problems: 0") },
+		func(st *step) {
+			s.wantOutput(st.run(), "problems: 0")
+			if strings.Contains(s.conf, "user locks") {
+				server.must("ACL", "SETUSER", "locks", st.says("+config|get"))
+				s.edit(" +info\n", " +info +config|get\n")
+			}
+		},
 		func(st *step) {
 			s.wantOutput(st.commands, fmt.Sprintf("redlock.NewUniversal(client, redlock.Config{MaxWait: %v * time.Second})", oneRedisMaxWait.Seconds()))
 			st.typed = true // oneRedisLocker performs this step

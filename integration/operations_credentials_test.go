@@ -1,10 +1,12 @@
 package main
 
 import (
+	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -40,7 +42,6 @@ func renewPasswordOfMasters(s *site) {
 }
 
 // renewPassword follows the procedure. One idle client has a password file of its own, and is overlooked in step 2.
-// Servers that keep their own redis.conf save the change themselves. That of the others is edited.
 func (s *site) renewPassword() {
 	const password = "n3w>pa$$w<rd"
 	write(s.t, s.path("old"), "PASSWORD\n")
@@ -57,9 +58,13 @@ func (s *site) renewPassword() {
 		func(st *step) {
 			everywhere(st)
 			s.edit(" >PASSWORD ", " >PASSWORD >"+password+" ")
+			for _, m := range s.servers() {
+				m.editConf(`(?m)^user locks .*`, "$0 >"+strings.ReplaceAll(password, "$", "$$"))
+			}
 			s.reconnect()
 		},
-		func(*step) {
+		func(st *step) {
+			st.run()
 			write(s.t, s.path("password"), password+"\n")
 			s.wantNewcomerLock()
 			s.reconnect()
@@ -88,7 +93,11 @@ func (s *site) renewPassword() {
 		func(st *step) {
 			st.runOn(untested)
 			s.edit(" >PASSWORD ", " ")
+			for _, m := range s.servers() {
+				m.editConf(fmt.Sprintf(" (>PASSWORD|#%x)", sha256.Sum256([]byte("PASSWORD"))), "")
+			}
 		},
+		checkNewPassword,
 	)
 
 	for _, lease := range held {
@@ -104,7 +113,118 @@ func (s *site) renewPassword() {
 	}
 }
 
-// CONFIG REWRITE succeeds on a server with an aclfile, but does not save its users.
+// checkNewPassword is the action for the last step of renewing a password.
+func checkNewPassword(st *step) {
+	everywhere(st)
+	st.site.exits(0, st.site.quote(st.commands, `as_client .*`))
+}
+
+// A missing or blank file adds no password, and line endings do not become part of one. No step rewrites redis.conf,
+// which would keep a server with --loadmodule from starting.
+func TestRenewAPasswordFromOddFiles(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.setUp(1)
+	node := s.nodes[0]
+	users := node.must("ACL", "LIST")
+	add := s.quote(s.commandsOf(renewPassword, 1), `.*NODE.*`)
+
+	s.exits(2, add, "NODE", node.cli())
+	for _, blank := range []string{"", "\n", " \r\n"} {
+		write(t, s.path("new"), blank)
+		s.exits(1, add, "NODE", node.cli())
+	}
+	if got := node.must("ACL", "LIST"); got != users {
+		t.Errorf("got the users %s, want %s", got, users)
+	}
+
+	// UPGRADING.md says how to remove an empty password.
+	node.must("ACL", "SETUSER", "locks", ">")
+	write(t, s.path("old"), "")
+	everywhere(&step{site: s, commands: s.commandsOf(renewPassword, 5)})
+
+	write(t, s.path("admin-password"), "ADMIN-PASSWORD\r\n")
+	write(t, s.path("old"), "PASSWORD\r\n")
+	write(t, s.path("new"), "two words\r\n\r\n")
+	s.wantOutput(s.exits(1, s.commandsOf(renewPassword, 2)), "WRONGPASS")
+	s.follow(renewPassword, everywhere, replacePasswordFile, skipped, skipped, everywhere, checkNewPassword)
+
+	s.retired = []string{"PASSWORD", ""}
+	s.wantRetiredRefused()
+	if read(t, filepath.Join(node.dir, "redis.conf")) != node.conf() {
+		t.Error("the procedure has rewritten redis.conf")
+	}
+}
+
+// replacePasswordFile is the action for the step that gives the clients the new password.
+func replacePasswordFile(st *step) {
+	s := st.site
+	st.run()
+	write(s.t, s.path("password"), read(s.t, s.path("new")))
+}
+
+// With requirepass, the operator and the clients share the default user. Both passwords work until step 5, and only
+// the new one afterward, even after a restart.
+func TestRenewAPasswordWithRequirepass(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.conf = regexp.MustCompile(`user (default|locks) .*\n`).ReplaceAllString(s.conf, "") + "requirepass PASSWORD\n"
+	s.nodes = s.machines[:1]
+	node := s.nodes[0]
+	startEmpty(node)
+	s.exits(0, "redlock init --max-ttl 10s")
+	write(t, s.path("old"), "PASSWORD\n")
+	write(t, s.path("new"), "renewed\n")
+
+	s.wantOutput(procedures(t)[renewPassword], "write `default` instead of `locks`")
+	run := func(number int) {
+		commands := regexp.MustCompile(`.*SENTINEL-HOST.*`).ReplaceAllString(s.commandsOf(renewPassword, number), "")
+		s.exits(0, shellSetup(t)+commands, threeNodes, node.addr(), "NODE", node.cli(),
+			"locks", "default", "=admin", "=default", "--user admin", "--user default", "admin-password", "password")
+	}
+	wantOnlyNew := func() {
+		node.must("AUTH", "renewed")
+		if node.do("AUTH", "PASSWORD").Err() == nil {
+			t.Error("the server accepts the old password")
+		}
+	}
+
+	run(1)
+	run(2)
+	write(t, s.path("password"), "renewed\n")
+	s.edit("requirepass PASSWORD", "requirepass renewed")
+	node.must("AUTH", "PASSWORD")
+	run(5)
+	run(6)
+	wantOnlyNew()
+
+	shutDown(node)
+	boot(node)
+	wantOnlyNew()
+}
+
+// The closing check of each procedure fails if a single node accepts the operator, but not the clients.
+func TestProceduresCheckAsTheClients(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.setUp(5)
+	s.nodes[4].must("ACL", "SETUSER", "locks", "resetpass", ">PREVIOUS")
+	write(t, s.path("new"), "PASSWORD\n")
+
+	for procedure, number := range map[string]int{
+		nodeDown: 3, noMajority: 2, "Restart a node": 3, "Replace a machine": 4, moveNode: 5, changeNodes: 6,
+		renewPassword: 6, renewCertificates: 4, replaceAuthority: 4,
+	} {
+		healthy := s.nodes[0].cli()
+		s.wantOutput(s.exits(1, s.commandsOf(procedure, number), "NODE", healthy, "SENTINEL-HOST -p 26379", healthy), "WRONGPASS")
+	}
+
+	// troubleshooting.md gives this remedy.
+	s.exits(0, s.quote(s.commandsOf(renewPassword, 1), `.*NODE.*`), "NODE", s.nodes[4].cli())
+	s.exits(0, "as_client redlock doctor")
+}
+
+// A server with an aclfile keeps the new password through a restart.
 func TestRenewAPasswordInAnACLFile(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
@@ -118,7 +238,7 @@ func TestRenewAPasswordInAnACLFile(t *testing.T) {
 
 	s.wantOutput(procedures(t)[renewPassword], "run `ACL SAVE` instead, both here and in step 5")
 	for _, number := range []int{1, 5} {
-		everywhere(&step{site: s, commands: strings.ReplaceAll(s.commandsOf(renewPassword, number), "CONFIG REWRITE", "ACL SAVE")})
+		everywhere(&step{site: s, commands: s.commandsOf(renewPassword, number) + "admin NODE ACL SAVE"})
 	}
 	shutDown(node)
 	boot(node)
@@ -197,6 +317,25 @@ func TestRenewAnExpiredCertificate(t *testing.T) {
 	s.wantOutput(read(t, operationsPage), "add `--insecure` after `NODE`")
 	s.exits(0, reload, "NODE", node+" --insecure")
 	s.exits(0, "redlock run orders/42 -- true")
+}
+
+// Doctor blames a CA that has already expired, and the manual has a way out although nobody can connect.
+func TestReplaceAnExpiredAuthority(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	secure(fencedMasters(1))(s)
+	replaceFiles := func(left time.Duration) {
+		s.issueFrom(authorityFor(t, left, nil), "node", "client")
+		trust(t, s.path("ca.crt"), *s.signer)
+	}
+
+	replaceFiles(-time.Minute)
+	s.loadCertificate(*s.signer)
+	s.wantOutput(s.exits(1, "redlock doctor"), replaceAuthority)
+
+	replaceFiles(year)
+	s.exits(1, s.commandsOf(replaceAuthority, 1), "NODE", s.nodes[0].cli()+" --insecure")
+	s.follow(noMajority, restarting(s.nodes...), typed, typed)
 }
 
 // A renewal with certificates that are valid only for servers seems to succeed, because the servers stay connected
@@ -305,6 +444,7 @@ func (s *site) replaceAuthority() {
 			trust(s.t, s.path("ca.crt"), next)
 			reload(st)
 		},
+		typed,
 	)
 
 	former.RootCAs = s.clientTLS().RootCAs

@@ -277,6 +277,9 @@ func (s *site) await(what string, check func() error) {
 
 // url returns a node's address with the credentials of the "locks" user.
 func (s *site) url(m *machine) string {
+	if m.password != "" {
+		return "redis://locks:" + m.password + "@" + m.addr()
+	}
 	return s.secured("redis://locks@" + m.addr() + "/" + strconv.Itoa(s.database) + "?password_file=" + s.path("password"))
 }
 

@@ -1,6 +1,7 @@
 package inspect
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
@@ -26,7 +27,7 @@ import (
 // the others'. Clients need those to find the master, and after a failover.
 
 // renewBefore is how long before its expiry a certificate should have been renewed. Automated tools
-// renew certificates a month in advance.
+// renew certificates a month in advance, or short-lived ones when a third of their lifetime is left.
 const renewBefore = 21 * 24 * time.Hour
 
 const expiryWhy = "clients cannot connect once it has expired"
@@ -43,30 +44,89 @@ func (found *findings) checkTLS(ctx context.Context, n *node.Node) {
 	}
 
 	chain := n.Certificates(ctx)
-	if expiry := expiryText(chain); expiry != "" {
-		found.add("certificate", Warning, "the node's certificate "+expiry, expiryWhy, advice.RenewCertificate)
-	}
+	found.checkExpiry("the node's certificate", withRoot(chain, secure))
 	found.checkUsage(ctx, "the node's certificate", chain, n)
 
 	for _, own := range secure.Certificates {
-		if expiry := expiryText([]*x509.Certificate{own.Leaf}); expiry != "" {
-			found.add("certificate", Warning, "the client's certificate "+expiry, expiryWhy, advice.RenewCertificate)
+		ownChain, _ := x509.ParseCertificates(slices.Concat(own.Certificate...)) // The server rejects a malformed one.
+		found.checkExpiry("the client's certificate", withRoot(ownChain, secure))
+	}
+}
+
+// withRoot completes a chain with the CA through which this client trusts it, because a peer need not present its
+// root. While a CA is being renewed, several versions of it can be trusted, and the one that expires last counts.
+func withRoot(chain []*x509.Certificate, secure *tls.Config) []*x509.Certificate {
+	if len(chain) == 0 || secure == nil {
+		return chain
+	}
+
+	options := x509.VerifyOptions{Roots: secure.RootCAs, Intermediates: x509.NewCertPool(), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}}
+	for _, c := range chain[1:] {
+		options.Intermediates.AddCert(c)
+	}
+	paths, _ := chain[0].Verify(options) // Other checks report a chain that is rejected.
+
+	var root *x509.Certificate
+	for _, path := range paths {
+		if last := path[len(path)-1]; root == nil || last.NotAfter.After(root.NotAfter) {
+			root = last
+		}
+	}
+	if root == nil || slices.ContainsFunc(chain, root.Equal) {
+		return chain
+	}
+	return append(slices.Clip(chain), root)
+}
+
+// checkExpiry warns of each certificate in a chain that has expired, or whose renewal is overdue.
+func (found *findings) checkExpiry(subject string, chain []*x509.Certificate) {
+	for i, c := range chain {
+		lifetime := c.NotAfter.Sub(c.NotBefore)
+		if time.Until(c.NotAfter) < min(renewBefore, lifetime/4) {
+			text, do := describeExpiry(c, i > 0)
+			found.add("certificate", Warning, subject+" "+text, expiryWhy, do)
 		}
 	}
 }
 
-// expiryText says when a chain expires if that is soon or has already happened, and otherwise returns "".
-func expiryText(chain []*x509.Certificate) string {
-	for _, c := range chain {
-		switch {
-		case c == nil:
-		case time.Now().After(c.NotAfter):
-			return "expired on " + c.NotAfter.Format(time.DateOnly)
-		case time.Until(c.NotAfter) < renewBefore:
-			return "expires on " + c.NotAfter.Format(time.DateOnly)
-		}
+// describeExpiry continues a sentence about a certificate. c is that certificate, or one of its issuers.
+func describeExpiry(c *x509.Certificate, isIssuer bool) (text string, do advice.Do) {
+	text = "expires on "
+	if time.Now().After(c.NotAfter) {
+		text = "expired on "
 	}
-	return ""
+	text += c.NotAfter.UTC().Format("2006-01-02 at 15:04 MST")
+
+	switch {
+	case !isIssuer:
+		return text, advice.RenewCertificate
+	case bytes.Equal(c.RawSubject, c.RawIssuer):
+		return fmt.Sprintf("depends on the CA %q, which %s", c.Subject, text), advice.ReplaceCA
+	}
+	return fmt.Sprintf("depends on the intermediate CA %q, which %s", c.Subject, text), advice.RenewChain
+}
+
+// addRejected adds a finding if err means that this client rejects the certificate of the node at addr, for a reason
+// that the client's flags may be unable to fix. It reports whether it did.
+func (found *findings) addRejected(addr string, err error) bool {
+	if isForOtherName(err) && access.Indirect(addr) {
+		found.add("answer", Problem, err.Error(), "", advice.CertifyAddress)
+		return true
+	}
+
+	// The error's text does not say which certificate of the chain has expired.
+	invalid, ok := errors.AsType[x509.CertificateInvalidError](err)
+	if !ok || invalid.Cert == nil || time.Now().Before(invalid.Cert.NotAfter) {
+		return false
+	}
+	text, do := describeExpiry(invalid.Cert, invalid.Cert.IsCA)
+	found.add("answer", Problem, err.Error(), "the certificate "+text, do)
+	return true
+}
+
+func isForOtherName(err error) bool {
+	_, ok := errors.AsType[x509.HostnameError](err)
+	return ok
 }
 
 // checkUsage warns if a server of a Sentinel group or cluster has a certificate that the others reject when it
@@ -123,7 +183,7 @@ func (d *Deployment) checkPeerCertificates(ctx context.Context, nodes []Node, su
 
 	return slices.Concat(parallel.Map(peers, func(p peer) []Finding {
 		chain, rejected := d.readCertificates(ctx, p.options)
-		found := p.check(chain, rejected)
+		found := p.check(withRoot(chain, p.options.TLSConfig), rejected)
 		if p.role != "Sentinel" { // Its settings cannot be read. It restarts to load a certificate, so a wrong one shows at once.
 			found.checkUsage(ctx, p.subject(), chain, p.master)
 		}
@@ -270,12 +330,17 @@ func (d *Deployment) readCertificates(ctx context.Context, o *redis.Options) (ch
 
 // check warns if the peer's chain is about to expire, or if clients reject it.
 func (p peer) check(chain []*x509.Certificate, rejected error) (found findings) {
-	if expiry := expiryText(chain); expiry != "" {
-		found.add("certificate", Warning, p.subject()+" "+expiry, expiryWhy, advice.RenewCertificate)
-	} else if rejected != nil && p.isDialed {
-		found.add("certificate", Warning, fmt.Sprintf("%s is not valid for this client: %v", p.subject(), rejected),
-			"clients cannot connect to it, although they may have to after a failure", advice.RenewCertificate)
+	found.checkExpiry(p.subject(), chain)
+	if len(found) > 0 || rejected == nil || !p.isDialed {
+		return found
 	}
+
+	do := advice.RenewCertificate
+	if isForOtherName(rejected) {
+		do = advice.CertifyAddress
+	}
+	found.add("certificate", Warning, fmt.Sprintf("%s is not valid for this client: %v", p.subject(), rejected),
+		"clients cannot connect to it, although they may have to after a failure", do)
 	return found
 }
 

@@ -18,6 +18,9 @@ func TestPeerCertificates(t *testing.T) {
 		}
 		return all
 	}
+	aged := func(age, left time.Duration) []*x509.Certificate {
+		return []*x509.Certificate{{NotBefore: time.Now().Add(-age), NotAfter: time.Now().Add(left)}}
+	}
 	rejected := errors.New("unknown authority")
 
 	for name, c := range map[string]struct {
@@ -26,14 +29,19 @@ func TestPeerCertificates(t *testing.T) {
 		rejected error
 		want     []string
 	}{
-		"valid":                         {true, chain(30*day, 900*day), nil, nil},
-		"unreachable":                   {true, nil, nil, nil},
-		"about to expire":               {true, chain(3*day, 900*day), nil, []string{"^certificate: .*replica at b:1 expires on"}},
-		"its CA is about to expire":     {true, chain(30*day, 3*day), nil, []string{"expires on"}},
-		"expired":                       {true, chain(-day), rejected, []string{"expired on"}},
-		"rejected":                      {true, chain(30 * day), rejected, []string{"not valid .*unknown authority"}},
-		"behind an endpoint":            {false, chain(30 * day), rejected, nil},
-		"the same, and about to expire": {false, chain(3 * day), rejected, []string{"expires on"}},
+		"valid":                          {true, chain(30*day, 900*day), nil, nil},
+		"unreachable":                    {true, nil, nil, nil},
+		"about to expire":                {true, chain(3*day, 900*day), nil, []string{"^certificate: .*replica at b:1 expires on"}},
+		"its CA is about to expire":      {true, chain(30*day, 3*day), nil, []string{"depends on the CA .* expires on.*replace the CA"}},
+		"both are about to expire":       {true, chain(day, 3*day), nil, []string{"b:1 expires on", "the CA"}},
+		"lasts a day, due for renewal":   {true, aged(16*time.Hour, 8*time.Hour), nil, nil},
+		"lasts a day, overdue":           {true, aged(19*time.Hour, 5*time.Hour), nil, []string{"expires on"}},
+		"lasts 45 days, due for renewal": {true, aged(30*day, 15*day), nil, nil},
+		"lasts 45 days, overdue":         {true, aged(35*day, 10*day), nil, []string{"expires on"}},
+		"expired":                        {true, chain(-day), rejected, []string{"expired on"}},
+		"rejected":                       {true, chain(30 * day), rejected, []string{"not valid .*unknown authority"}},
+		"behind an endpoint":             {false, chain(30 * day), rejected, nil},
+		"the same, and about to expire":  {false, chain(3 * day), rejected, []string{"expires on"}},
 	} {
 		p := peer{role: "replica", addr: "b:1", isDialed: c.isDialed}
 		wantFindings(t, name, p.check(c.chain, c.rejected), c.want...)

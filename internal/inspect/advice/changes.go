@@ -6,11 +6,12 @@ import "github.com/quorumlock/quorumlock/internal/access"
 
 // These are the procedures that several pieces of advice name.
 const (
-	changeNodes    = "Change the list of nodes"
-	switchClients  = "Switch all clients at once"
-	changeReplicas = "Change the number of replicas"
-	reconfigure    = "Reconfigure a running server"
-	restartNode    = "Restart a node"
+	changeNodes       = "Change the list of nodes"
+	switchClients     = "Switch all clients at once"
+	changeReplicas    = "Change the number of replicas"
+	reconfigure       = "Reconfigure a running server"
+	restartNode       = "Restart a node"
+	renewCertificates = "Renew certificates"
 )
 
 // Advice that corrects how a client reaches the nodes that it already has.
@@ -37,7 +38,11 @@ var (
 	GiveServerName  = change("check the node's certificate; if it has expired, renew it; if it was issued for a different host name, pass that name with --tls-server-name; " +
 		"if it has no alternative names and you cannot replace it, add skip_verify=true to the address and pass no CA, which lets an attacker on the network pose as the node")
 	Verify           = change("remove skip_verify from the address, and pass the CA with --tls-ca")
-	RenewCertificate = change("renew the certificate" + see("Renew certificates"))
+	RenewCertificate = change("renew the certificate" + see(renewCertificates))
+	RenewChain       = change("have the certificate issued again by a newer intermediate CA, and put both in the certificate file" + see(renewCertificates))
+	ReplaceCA        = change("replace the CA, because renewing only the certificate does not help" + see("Replace the certificate authority"))
+	CertifyAddress   = change("renew each server's certificate so that it includes the address that is announced for that server, normally its IP address" +
+		see(renewCertificates) + "; --tls-server-name helps only if all certificates share one name")
 )
 
 // Advice that moves the locks to other servers.

@@ -67,7 +67,10 @@ func TestChaosCommandVerdicts(t *testing.T) {
 	wantChaos(t, exitUnknown, "--key applies only to faults that target a holder", "--key", "k", "--", "true")
 	wantChaos(t, exitUnknown, "--key is empty", "paused-holder", "--key", "", "--", "true")
 	wantChaos(t, exitUnknown, "use rolling-restart", "kill-minority", "--nodes", "embedded:1", "--", "true")
-	wantChaos(t, exitUnknown, "odd number from 1 to 15, not 2", "--nodes", "embedded:2", "--", "true")
+	wantChaos(t, exitUnknown, "use rolling-restart", "kill-minority", "--nodes", "embedded:2", "--", "true")
+	wantChaos(t, exitUnknown, "never took a lock", "--nodes", "embedded:2", "--", "true")
+	wantChaos(t, exitUnknown, "never took a lock", "--nodes", "embedded:4", "--", "true")
+	wantChaos(t, exitUnknown, "from 1 to 15, not 16", "--nodes", "embedded:16", "--", "true")
 	wantChaos(t, exitUnknown, "docker run --rm --network host -e REDLOCK_ADDRS -e REDLOCK_MAX_TTL IMAGE", "--max-ttl", "4s", "--", "sleep", "1")
 	wantChaos(t, exitUnknown, "pass --nodes 1", "--", "redlock", "status") // which connects, but does not lock
 	wantChaos(t, exitUnknown, "require no Config.Replicas", "--", "env", "REDLOCK_REPLICAS=2", "redlock", "run", "k", "--", "true")

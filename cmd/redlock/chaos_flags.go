@@ -11,9 +11,10 @@ import (
 
 // This file defines the types of redlock chaos's flags.
 
-const chaosNodesUsage = layoutsUsage + ", or 1 for a single server"
+const chaosNodesUsage = "start N nodes (1 to 15) " + kindsUsage +
+	". N can also be sentinel (a master, 2 replicas and 3 Sentinels) or cluster (3 shards with one replica each)"
 
-// chaosNodesFlag is like [nodesFlag], but also accepts a single node.
+// chaosNodesFlag is like [nodesFlag], but also accepts one or two nodes, which have no minority to lose.
 type chaosNodesFlag struct{ *nodesFlag }
 
 func (f chaosNodesFlag) Set(s string) error {
@@ -21,16 +22,17 @@ func (f chaosNodesFlag) Set(s string) error {
 	if !hasKind {
 		count = s
 	}
-	switch n, err := strconv.Atoi(count); {
+	n, err := strconv.Atoi(count)
+	switch {
 	case err != nil, n >= 3 && n <= 15:
 		return f.nodesFlag.Set(s)
-	case n != 1:
-		return fmt.Errorf("the number of nodes must be an odd number from 1 to 15, not %d", n)
+	case n < 1 || n > 15:
+		return fmt.Errorf("the number of nodes must be from 1 to 15, not %d", n)
 	}
 
 	f.Kind = ""
 	f.Layout = testbed.Independent
-	f.Nodes = 1
+	f.Nodes = n
 	if hasKind {
 		return f.nodesFlag.Set(kind)
 	}

@@ -34,7 +34,7 @@ func newDemo() *cobra.Command {
 	}
 
 	cmd.Flags().SortFlags = false
-	cmd.Flags().Var((*nodesFlag)(&nodes), "nodes", nodesUsage)
+	cmd.Flags().Var((*nodesFlag)(&nodes), "nodes", "start N nodes (3 to 15) "+kindsUsage)
 	cmd.Flags().BoolVar(&asJSON, "json", false, "print one JSON object per event, followed by the verdict")
 	return cmd
 }

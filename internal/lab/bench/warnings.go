@@ -27,7 +27,7 @@ func warnIfPartial(interrupted bool) []string {
 
 // warnings returns the most important warning first.
 func (r *Result) warnings() []string {
-	if r.majorityKilled() {
+	if r.lacksQuorum() {
 		return nil // Getting no lock is the expected result.
 	}
 

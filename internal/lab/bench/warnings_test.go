@@ -144,3 +144,17 @@ func TestNoWarningAppearsTwice(t *testing.T) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
+
+// Getting no lock is the expected result once a scenario has killed half of the nodes.
+func TestNoLockWithoutAQuorum(t *testing.T) {
+	for nodes, tolerated := range map[int]int{1: 0, 2: 0, 3: 1, 4: 1, 5: 2, 6: 2} {
+		for killed := range nodes + 1 {
+			r := measured(nodes, 1)
+			r.Locks = 0
+			r.killed = killed
+			if err := r.Problem(); (err == nil) != (killed > tolerated) {
+				t.Errorf("%d of %d nodes killed: got %v", killed, nodes, err)
+			}
+		}
+	}
+}

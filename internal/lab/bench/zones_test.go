@@ -19,6 +19,7 @@ func TestWorstZone(t *testing.T) {
 		"a=9ms,a,b=1ms,c=2ms,d=3ms":   "b",
 		"a=9ms,e=8ms,b=1ms,b,c=2ms":   "b",
 		"a=1ms,a,b=50ms,b,b":          "b",
+		"a=1ms,b=2ms,c=9ms,c":         "c", // Half is not a majority.
 		"a=0,b=0,c=0":                 "a",
 		"x=70ms,a=1ms,b=1ms,c=1ms,x":  "a",
 		"x=70ms,y=60ms,a=1ms,b=2ms,a": "a",

@@ -79,6 +79,60 @@ func TestPresets(t *testing.T) {
 	}
 }
 
+// planOn returns a preset's injections on the given number of nodes.
+func planOn(t *testing.T, name string, nodes int) []testbed.Injection {
+	t.Helper()
+	preset, _ := Find(name)
+	r := NewRun(Config{Preset: preset, Nodes: testbed.Spec{Kind: testbed.Embedded, Nodes: nodes}, Notify: func(Event) {}})
+	r.Faults = r.Preset.Plan(preset.Duration, 1)
+	if err := r.Open(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	defer r.Bed.Close()
+
+	plan, err := r.Plan(preset.Duration)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return plan
+}
+
+// The presets that count nodes do what they say, whether the number is odd or even.
+func TestPresetsCountNodes(t *testing.T) {
+	for nodes, need := range map[int]int{3: 2, 4: 3, 5: 3, 6: 4} {
+		for _, c := range []struct {
+			preset       string
+			faults, want int // how many nodes the first faults hit together
+		}{
+			{"kill-minority", 1, nodes - need},
+			{"kill-majority", 1, need},
+			{"demo", 2, nodes - need + 1},
+			{"amnesia", 2, need},
+		} {
+			hit := map[int]bool{}
+			for _, i := range planOn(t, c.preset, nodes)[:c.faults] {
+				for _, node := range i.Nodes {
+					hit[node] = true
+				}
+			}
+			if len(hit) != c.want {
+				t.Errorf("%s hits %d of %d nodes, want %d", c.preset, len(hit), nodes, c.want)
+			}
+		}
+	}
+}
+
+// The default preset moves between three and five nodes only if the user has asked for one of those numbers.
+func TestEverythingUsesTheRequestedNodes(t *testing.T) {
+	preset, _ := Find("everything")
+	for nodes := 1; nodes <= 7; nodes++ {
+		r := NewRun(Config{Preset: preset, Nodes: testbed.Spec{Nodes: nodes}})
+		if changes := r.Preset.Sometimes != nil; changes != (nodes == 3 || nodes == 5) {
+			t.Errorf("%d nodes: got the changes %q", nodes, r.Preset.Sometimes)
+		}
+	}
+}
+
 // A fault that takes a while to inject has the same times everywhere, and the verdict names the faults that
 // never ran.
 func TestReportShowsWhatHappened(t *testing.T) {

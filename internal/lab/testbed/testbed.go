@@ -73,6 +73,9 @@ func (s Spec) logf(format string, args ...any) {
 	}
 }
 
+// NeedsEveryNode reports whether s asks for one or two independent masters, so that locking stops if any of them fails.
+func (s Spec) NeedsEveryNode() bool { return s.Layout == Independent && (s.Nodes == 1 || s.Nodes == 2) }
+
 // forFaults returns the spec extended with whatever its faults need.
 func (s Spec) forFaults() Spec {
 	s.Proxied = s.Proxied || s.Tap != nil

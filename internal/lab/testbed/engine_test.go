@@ -200,6 +200,15 @@ func TestRootlessEngine(t *testing.T) {
 	}
 }
 
+// A server that rewrites its configuration file must not get the modules that the Redis 8 image's entrypoint adds.
+func TestConfiguredServerBypassesTheEntrypoint(t *testing.T) {
+	c := &container{run: new(dockertest.RunOptions)}
+	testutil.Must(t, c.configure(Spec{Layout: Sentinel}, setup{conf: "timeout 0\n"}, filepath.Join(t.TempDir(), "server")))
+	if !slices.Equal(c.run.Entrypoint, []string{""}) {
+		t.Errorf("got the entrypoint %q, want an empty one", c.run.Entrypoint)
+	}
+}
+
 // All nodes share one pull, which uses the user's login and shows its progress, with or without the docker command.
 func TestPull(t *testing.T) {
 	dir := t.TempDir()

@@ -45,9 +45,9 @@ func TestPages(t *testing.T) {
 	}
 }
 
-// The pages of bench and run fit on one screen, like those of chaos.
+// The pages of bench, run and status fit on one screen, like those of chaos.
 func TestPagesAreShort(t *testing.T) {
-	for _, verb := range []string{"bench", "run"} {
+	for _, verb := range []string{"bench", "run", "status"} {
 		if lines := strings.Count(help(t, verb), "\n"); lines > 60 {
 			t.Errorf("%s: got %d lines, want at most 60: move something to a topic", verb, lines)
 		}

@@ -120,6 +120,13 @@ func (r *Run) FaultCounts() []FaultCount {
 	return counts
 }
 
+// InjectedCustom returns the faults that have taken effect and are not the preset's.
+func (r *Run) InjectedCustom() []testbed.Fault {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(r.custom), func(f testbed.Fault) bool { return r.ran[r.label(f)] == 0 })
+}
+
 // label returns a custom fault in full, and a preset's fault without its times, which the run adapts.
 func (r *Run) label(f testbed.Fault) string {
 	if slices.Contains(r.custom, f) {

@@ -14,11 +14,13 @@ import (
 	"time"
 
 	"github.com/alicebob/miniredis/v2/server"
+	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/inspect"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/redlock"
 )
 
 // An independent master may stop only while all the others grant locks. The integration tests cover
@@ -436,6 +438,31 @@ func TestReadyScansLargeNodesOnce(t *testing.T) {
 		testutil.Replicate(w, w.nodes[0], 1)
 		wantScans(0, exitFail, "--ready", "no-such-replica")
 		wantScans(0, exitFail, "--can-stop", "no-such-replica")
+	})
+}
+
+// A large node is not scanned while its replica is down. If the replica returns during the check, --ready must still fail.
+func TestReadyDoesNotPassWithoutItsScan(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.pretendOtherKeys(true)
+		w.must("lock", "--for", "24h", "deploy")
+		w.wipe(w.nodes[0])
+
+		var options []*redis.Options
+		for _, n := range w.nodes[:3] {
+			options = append(options, testutil.Options(n.Name, n.Connect))
+		}
+		d := inspect.To(options, redlock.Config{}, nil)
+		defer d.Close()
+
+		down, back := inspect.Server{Error: "connection refused"}, inspect.Server{Ready: true}
+		for _, atFirst := range []inspect.Server{down, back} {
+			s := d.Status(w.ctx)
+			got := back.After(d.Recover(w.ctx, s, s.Nodes, func() inspect.Server { return atFirst }))
+			if isRepaired := w.nodes[0].Exists("deploy"); got.Ready != isRepaired || isRepaired != atFirst.Ready {
+				w.Errorf("after %+v: got %+v, and the node has the ticket: %t", atFirst, got, isRepaired)
+			}
+		}
 	})
 }
 

@@ -7,6 +7,9 @@ import (
 	"testing"
 	"time"
 
+	miniserver "github.com/alicebob/miniredis/v2/server"
+
+	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/inspect/sentinel"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
@@ -128,6 +131,34 @@ func TestPlainLostGrantIsNoRetry(t *testing.T) {
 	wantError(t, "a lost grant", err, "may be missing writes")
 	if r.Retry {
 		t.Errorf("got %+v", r)
+	}
+}
+
+// If the Sentinels have promoted a replica by themselves, waiting helps only in Fenced mode, whose restart wait ends.
+func TestRollBackFindsAnotherMaster(t *testing.T) {
+	stub, err := miniserver.NewServer("127.0.0.1:0")
+	testutil.Must(t, err)
+	defer stub.Close()
+	testutil.Must(t, stub.Register("SENTINEL", func(c *miniserver.Peer, _ string, args []string) {
+		switch args[0] {
+		case "MASTER":
+			c.WriteStrings([]string{"ip", "new", "port", "6379", "flags", "master"})
+		case "MYID":
+			c.WriteBulk("id")
+		default:
+			c.WriteLen(0)
+		}
+	}))
+	group, _ := access.GroupAt(fmt.Sprintf("redis://%s?master_name=main", stub.Addr()))
+	sentinels := sentinel.Open(group, time.Minute, SentinelACL)
+	defer sentinels.Close()
+
+	for _, plain := range []bool{false, true} {
+		f := &failover{Config: Config{Group: group, Plain: plain}, sentinels: sentinels, old: &server{addr: "old:6379"}}
+		err := f.rollBack(t.Context(), errors.New("no replica was promoted"))
+		if want := (Result{Master: "new:6379", Retry: !plain}); err == nil || f.result != want {
+			t.Errorf("Plain = %t: got %+v and %v, want %+v and an error", plain, f.result, err, want)
+		}
 	}
 }
 

@@ -35,9 +35,6 @@ func TestChaosExample(t *testing.T) {
 	if testing.Short() {
 		t.Skip("runs for seconds of real time")
 	}
-	if fromManual(t, "(?s)```sh\n(#!.*?)```")[0] != read(t, "../../examples/counter/check.sh") {
-		t.Error("the script in docs/chaos.md differs from examples/counter/check.sh")
-	}
 
 	commands := fromManual(t, `redlock chaos stale-holder -- (examples/.*)\nredlock chaos stale-holder -- (.*)`)
 	for i, code := range []int{exitFail, exitPass} {

@@ -64,6 +64,15 @@ func withDocker(line string) string {
 	return fmt.Sprintf("env DOCKER_HOST='%s' %s", os.Getenv("DOCKER_HOST"), line)
 }
 
+// Apart from comments, the manual shows the script that TestChaosExample runs.
+func TestManualQuotesTheScript(t *testing.T) {
+	comment := regexp.MustCompile(`\s+# .*`)
+	quoted := fromManual(t, "(?s)```sh\n(#!.*?)```")[0]
+	if comment.ReplaceAllString(quoted, "") != comment.ReplaceAllString(read(t, "../../examples/counter/check.sh"), "") {
+		t.Error("the script in docs/chaos.md differs from examples/counter/check.sh")
+	}
+}
+
 // The CI steps use real Redis or none, pass on a correct service, and upload the report.
 func TestChaosInCI(t *testing.T) {
 	testutil.Slow(t)

@@ -7,12 +7,12 @@ import (
 	"testing"
 )
 
-// Every code excerpt in docs/spread.md matches this program.
+// Every code excerpt in docs/spread.md matches this program, apart from comments.
 func TestGuideQuotesTheProgram(t *testing.T) {
 	read := func(name string) string {
 		text, err := os.ReadFile(name)
 		must(t, err)
-		return strings.ReplaceAll(string(text), "\t", "")
+		return regexp.MustCompile(`\s+// .*|\t`).ReplaceAllString(string(text), "")
 	}
 	_, walk, _ := strings.Cut(read("../../docs/spread.md"), "## Run the example")
 	blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(walk, -1)

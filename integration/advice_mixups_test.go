@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/quorumlock/quorumlock/internal/inspect/advice"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // This file follows the advice for addresses that lead to the wrong servers.
@@ -35,6 +36,17 @@ var mixupAdvice = []adviceRow{
 				setList := func(st *step) { st.run("10.0.0.1,10.0.0.2,10.0.0.4", command[1]) }
 				s.follow(changeNodes, skipped, skipped, skipped, setList, skipped, skipped)
 			}
+		},
+	},
+	{
+		name: "swapped addresses without a majority", says: says(advice.ResetSwapped), procedure: resetSwapped, slow: true,
+		provoke: (*site).swapWithoutMajority,
+		follow: func(s *site, _ string) {
+			s.resetMovedServer()
+
+			// The fault itself has cost the holder its lease, and the application its data.
+			testutil.Must(s.t, s.bystanders.app.Set(s.t.Context(), appKey, appValue, 0).Err())
+			s.startHolders()
 		},
 	},
 	{

@@ -30,9 +30,17 @@ func (t twins) String() string {
 	return fmt.Sprintf("%s and %s are different servers with the same node's data, so one is a copy of the other", t[0].addr, t[1].addr)
 }
 
-// checkCopies reports the copies among the servers that [Deployment.readAddresses] has found.
-func (d *Deployment) checkCopies(ctx context.Context, all []endpoint) (found findings) {
-	for _, t := range d.findCopies(ctx, all) {
+// byAge returns the twin with the older generation first.
+func (t twins) byAge() (older, newer endpoint) {
+	if t[1].Generation < t[0].Generation {
+		return t[1], t[0]
+	}
+	return t[0], t[1]
+}
+
+// checkCopies reports the result of [Deployment.findCopies].
+func checkCopies(copies []twins) (found findings) {
+	for _, t := range copies {
 		found.add("copy", Problem, t.String(), copyWhy, advice.SeparateCopy)
 	}
 	return found

@@ -121,7 +121,7 @@ func TestEmptyNodeBesideACopy(t *testing.T) {
 		n.clone("a", "x")
 		n.servers['b'].Restart(true)
 		for _, node := range n.open("x").Diagnose(n.Context()).Nodes {
-			if isEmpty := node.Addr == "b:6379"; node.isNew != isEmpty || strings.Contains(node.Error, "start any that are down") {
+			if isEmpty := node.Addr == "b:6379"; node.isNew != isEmpty || strings.Contains(node.Error, "until all nodes have responded") {
 				n.Errorf("got %+v", node)
 			}
 		}

@@ -3,6 +3,7 @@ package inspect
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -10,6 +11,7 @@ import (
 	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node/connection"
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
+	"github.com/quorumlock/quorumlock/quorum"
 )
 
 // This file explains addresses that lead to other servers than the list of nodes says.
@@ -71,28 +73,22 @@ func (d *Deployment) preferGiven(addrs []string) string {
 func isDisplaced(h members.Health) bool { return errors.Is(h.Err, errDisplaced) }
 
 // check returns the findings for the moved servers and the displaced nodes. endpoints is the result of
-// [Deployment.readAddresses].
-func (s swaps) check(endpoints []endpoint) (found findings) {
-	var all, unmoved []string
-	for _, h := range s.nodes {
-		all = append(all, h.Addr)
-		if s.moved[h.Addr] == nil {
-			unmoved = append(unmoved, h.Addr)
-		}
-	}
-	slices.Sort(all)
-	slices.Sort(unmoved)
-
+// [Deployment.readAddresses], and copies that of [Deployment.findCopies].
+func (s swaps) check(m *members.Members, endpoints []endpoint, copies []twins) (found findings) {
 	for _, h := range s.nodes {
 		var own findings
 		switch {
 		case isDisplaced(h):
 			own.add("addresses", Problem, errDisplaced.Text+". This address "+describeAddress(h.Addr, endpoints),
 				"clients look for the missing node only at its stored addresses, so it does not rejoin by itself",
-				advice.RelistSwapped.With(h.Addr, strings.Join(unmoved, ","), strings.Join(all, ",")))
+				s.remedy(h.Addr, m, endpoints, copies))
 		case s.moved[h.Addr] != nil:
+			do := advice.Nothing
+			if slices.ContainsFunc(s.nodes, isDisplaced) {
+				do = advice.SeeOthers
+			}
 			own.add("addresses", Note, "this server has the data of the node that is listed at "+strings.Join(s.moved[h.Addr], ", "),
-				"it votes as that node, but if it loses its data, it may not rejoin by itself", advice.Nothing)
+				"it votes as that node, but if it loses its data, it may not rejoin by itself", do)
 		}
 
 		for _, f := range own {
@@ -101,6 +97,51 @@ func (s swaps) check(endpoints []endpoint) (found findings) {
 		}
 	}
 	return found
+}
+
+// remedy returns the next step toward restoring the displaced node that has been given the address vacated.
+func (s swaps) remedy(vacated string, m *members.Members, endpoints []endpoint, copies []twins) advice.Do {
+	// No command changes the nodes beside a copy, so a superseded server must go first.
+	if at := slices.IndexFunc(copies, s.explains); at >= 0 {
+		former, _ := copies[at].byAge()
+		return advice.ResetSwapped.With("the superseded server at " + former.addr)
+	}
+	if len(copies) > 0 {
+		return advice.SeeOthers
+	}
+
+	var all, unmoved []string
+	var intact quorum.Set
+	for _, h := range s.nodes {
+		all = append(all, h.Addr)
+		if s.moved[h.Addr] == nil {
+			unmoved = append(unmoved, h.Addr)
+		}
+		if h.Info.Conf != nil && h.Info.ID == m.ID(h.Node.Index) {
+			intact = intact.With(h.Node.Index)
+		}
+	}
+	slices.Sort(all)
+	slices.Sort(unmoved)
+
+	// A server that doctor cannot read may complete a majority, so nothing is deleted until all have been read.
+	isUnread := func(e endpoint) bool { return e.err != nil && slices.Contains(all, e.addr) }
+	switch {
+	case m.Rule.Won(intact):
+		return advice.RelistSwapped.With(vacated, strings.Join(unmoved, ","), strings.Join(all, ","))
+	case slices.ContainsFunc(endpoints, isUnread):
+		return advice.StartOthers
+	}
+	return advice.ResetSwapped.With(strings.Join(slices.Sorted(maps.Keys(s.moved)), " and "))
+}
+
+// explains reports whether a node is displaced, and the twins are a moved server and the one that it has superseded.
+// The latter must be at a node's address, where shutting it down would leave that node without a server.
+func (s swaps) explains(t twins) bool {
+	former, successor := t.byAge()
+	isNeeded := slices.ContainsFunc(s.nodes, func(h members.Health) bool { return h.Addr == former.addr })
+	isSuperseded := former.Generation < successor.Generation && s.moved[successor.addr] != nil
+	return isSuperseded && isNeeded && slices.ContainsFunc(s.nodes, isDisplaced)
 }
 
 // UnusedAddr is a given address that is not the address of any node.

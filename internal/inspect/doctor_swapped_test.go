@@ -3,12 +3,14 @@ package inspect
 import (
 	"context"
 	"errors"
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil"
@@ -43,11 +45,10 @@ func TestAdviceForSwappedAddresses(t *testing.T) {
 	lists := regexp.MustCompile(`nodes set (\S+) and then redlock nodes set (\S+) `)
 	for name, c := range map[string]struct {
 		hosts, order, lost, vacated string
-		losesLeases                 bool // the fault itself does, so the holder starts afterward
 	}{
-		"two swap":       {"abc", "bac", "a", "b", false},
-		"three rotate":   {"abc", "bca", "a", "c", true},
-		"two pairs swap": {"abcde", "badce", "ac", "bd", false},
+		"two swap":       {"abc", "bac", "a", "b"},
+		"three rotate":   {"abc", "bca", "a", "c"},
+		"two pairs swap": {"abcde", "badce", "ac", "bd"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			onNetwork(t, c.hosts, "", func(n *network) {
@@ -61,9 +62,6 @@ func TestAdviceForSwappedAddresses(t *testing.T) {
 				}
 				n.rearrange(c.hosts, c.order)
 				time.Sleep(2 * redlock.DefaultMaxTTL)
-				if c.losesLeases {
-					held = testutil.Lock(n.T, n.client(c.hosts), "held")
-				}
 
 				found := n.open(c.hosts).Diagnose(n.Context())
 				if got := linesOf(found); !slices.Equal(got, addrs(c.hosts)) {
@@ -108,34 +106,103 @@ func TestAdviceForSwappedAddresses(t *testing.T) {
 	}
 }
 
-// A displaced node and an empty one leave no majority, so the list cannot be changed. The manual says to delete the
-// moved server's identity instead.
-func TestSwapWithoutAMajority(t *testing.T) {
-	onNetwork(t, "abc", "", func(n *network) {
-		n.servers['a'].Restart(true)
-		n.servers['c'].Restart(true)
-		n.rearrange("abc", "bac")
-		l := n.client("abc")
-		lock := func() error {
-			ctx, cancel := context.WithTimeout(n.Context(), 5*time.Minute)
-			defer cancel()
-			_, err := l.Lock(ctx, "k")
-			return err
-		}
-		if err := lock(); !errors.Is(err, redlock.ErrNoQuorum) || !strings.Contains(err.Error(), "until all nodes have responded") {
-			n.Fatalf("got %v, want the error that the manual quotes", err)
+// followAdvice does what doctor says about swapped addresses until all nodes grant locks. All servers must be up.
+func (n *network) followAdvice(hosts string) {
+	lists, hostPort := regexp.MustCompile(`nodes set (\S+)`), regexp.MustCompile(`\w:6379`)
+	var found Diagnosis
+	for range 5 {
+		d := n.open(hosts)
+		found = d.Diagnose(n.Context())
+		d.Close()
+		if found.Granting == len(hosts) && found.Count(Problem) == 0 {
+			return
 		}
 
-		for _, f := range n.open("abc").Diagnose(n.Context()).Findings {
-			if f.Check == "addresses" && f.Level == Note {
-				n.hosts[f.Node[0]].Execute([]string{"DEL", schema.MetaKey, schema.NodesKey})
+		var do string
+		for _, f := range found.Findings {
+			if f.Do == advice.StartOthers.String() || f.Check == "copy" {
+				n.Errorf("got the misleading finding %+v", f)
+			}
+			if f.Check == "addresses" && f.Level == Problem {
+				do = f.Do
+			}
+		}
+		n.Log(do)
+		for _, command := range lists.FindAllStringSubmatch(do, -1) {
+			ctx, cancel := context.WithTimeout(n.Context(), 5*time.Minute)
+			d := n.open(hosts)
+			testutil.Must(n, d.Change(ctx, strings.Split(command[1], ","), schema.Settings{}, func(Step) {}))
+			d.Close()
+			cancel()
+		}
+		if strings.Contains(do, "DEL") {
+			for _, addr := range hostPort.FindAllString(do, -1) {
+				n.hosts[addr[0]].Execute([]string{"DEL", schema.MetaKey, schema.NodesKey})
 			}
 		}
 
-		testutil.Must(n, lock())
-		n.visit("abc")
-		if found := n.open("abc").Diagnose(n.Context()); found.Granting != 3 || found.Count(Problem) > 0 {
-			n.Errorf("got %+v after following the manual", found.Findings)
+		l := n.client(hosts) // Doctor does not set up nodes that are all empty.
+		_, _ = l.WithMaxWait(2*redlock.DefaultMaxTTL).Lock(n.Context(), "first lock")
+		_ = l.Close()
+		time.Sleep(2 * redlock.DefaultMaxTTL)
+	}
+	n.Fatalf("got %+v after following the advice", found.Findings)
+}
+
+// Doctor's advice restores all nodes where redlock nodes set cannot run, and a running client uses them again.
+func TestAdviceForSwapsThatBlockAChange(t *testing.T) {
+	for name, c := range map[string]struct {
+		hosts, order, lost string // Server x has superseded a if it is in order.
+	}{
+		"no majority of three":             {"abc", "bac", "ac"},
+		"no majority of five":              {"abcde", "badce", "ace"},
+		"a predecessor":                    {"abc", "axc", ""},
+		"a predecessor without a majority": {"abc", "axc", "c"},
+		"a predecessor that has moved too": {"abc", "cxa", "c"},
+		"only the successor knows":         {"abc", "acx", "c"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onNetwork(t, c.hosts, "x", func(n *network) {
+				if strings.Contains(c.order, "x") {
+					n.replace('a', 'x')
+				}
+				running := n.client(c.hosts)
+				testutil.Must(n, testutil.Lock(n.T, running, "k").Unlock(n.Context()))
+				for _, name := range []byte(c.lost) {
+					n.servers[name].Restart(true)
+				}
+				n.rearrange(c.hosts, c.order)
+
+				n.followAdvice(c.hosts)
+				n.wantAllVotes(c.order, running, n.client(c.hosts))
+			})
+		})
+	}
+}
+
+// wantAllVotes fails the test unless each locker gets a lock from all the named servers.
+func (n *network) wantAllVotes(servers string, lockers ...*redlock.Locker) {
+	for i, l := range lockers {
+		key := fmt.Sprint("votes/", i)
+		testutil.Lock(n.T, l.WithMaxWait(time.Minute), key)
+		time.Sleep(5 * time.Second)
+		for _, name := range []byte(servers) {
+			if !n.servers[name].Exists(key) {
+				n.Errorf("server %c has not voted for locker %d", name, i)
+			}
+		}
+	}
+}
+
+// A server that is down may have the data for a majority, so doctor does not advise deleting anything.
+func TestSwapBesideAServerThatIsDown(t *testing.T) {
+	onNetwork(t, "abc", "", func(n *network) {
+		n.servers['a'].Restart(true)
+		n.rearrange("abc", "ba-")
+
+		found := n.open("abc").Diagnose(n.Context()).Findings
+		if !slices.ContainsFunc(found, func(f Finding) bool { return f.Node == "b:6379" && f.Do == advice.StartOthers.String() }) {
+			n.Errorf("got %+v", found)
 		}
 	})
 }

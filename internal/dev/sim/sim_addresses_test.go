@@ -246,8 +246,10 @@ func (w *simulation) awaitSettledAddresses(r *rand.Rand) {
 	// A superseded server may have to finish one restart wait before it can begin the next.
 	limit := 2*restartWait(w.maxTTL) + 3*slack
 	err := awaitAllNodes(processes, limit)
-	if err != nil && w.exchanges() && newcomer.relistSwapped() {
-		err = awaitAllNodes(processes, limit)
+	for range w.list() { // Doctor gives one step at a time: one for each superseded server, and a last one.
+		if err != nil && w.exchanges() && newcomer.restoreDisplaced() {
+			err = awaitAllNodes(processes, limit)
+		}
 	}
 	if err != nil {
 		w.broken("every node is usable %v after its address has settled: %v", limit, err)
@@ -277,65 +279,36 @@ func awaitAllNodes(processes []*process, limit time.Duration) error {
 
 var advisedList = regexp.MustCompile(`redlock nodes set (\S+)`)
 
-// relistSwapped follows doctor's advice for a displaced node, and reports whether doctor has found one.
+// restoreDisplaced follows doctor's advice for a displaced node, and reports whether doctor has found one.
 //
 // An empty or superseded server can become the other node during an exchange, and then returns to its own address
 // with that identity. The node that is listed there needs an operator; see inspect/doctor_swapped.go.
-func (p *process) relistSwapped() bool {
-	p.replaceFormerServers()
-
+func (p *process) restoreDisplaced() bool {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 	defer cancel()
 	d := inspect.To(p.options(), p.cfg, func() (*redlock.Locker, error) { return p.dial(), nil })
 	defer d.Close()
-	diagnosis := d.Diagnose(ctx)
-	found := diagnosis.Findings
+
+	found := d.Diagnose(ctx).Findings
 	at := slices.IndexFunc(found, func(f inspect.Finding) bool { return f.Check == "addresses" && f.Level == inspect.Problem })
 	if at < 0 {
 		return false
 	}
-	if diagnosis.Granting <= len(p.list())/2 {
-		p.resetMovedServers(found)
-		return true
-	}
+	do := found[at].Do
+	p.note("doctor advises: %s", do)
 
-	for _, command := range advisedList.FindAllStringSubmatch(found[at].Do, -1) {
-		p.note("doctor advises %s", command[0])
+	for _, command := range advisedList.FindAllStringSubmatch(do, -1) {
 		if err := d.Change(ctx, strings.Split(command[1], ","), schema.Settings{}, func(inspect.Step) {}); err != nil {
 			p.broken("doctor's advice restores a displaced node: %s: %v", command[0], err)
 		}
 	}
-	return true
-}
-
-// resetMovedServers follows docs/operations.md for a displaced node when no majority is left.
-func (p *process) resetMovedServers(found []inspect.Finding) {
+	_, toReset, _ := strings.Cut(do, "DEL ")
 	for _, n := range p.list() {
-		addrs := addrsOf(n)
-		hasMoved := func(f inspect.Finding) bool {
-			return f.Check == "addresses" && f.Level == inspect.Note && slices.Contains(addrs[:], f.Node)
-		}
-		if slices.ContainsFunc(found, hasMoved) {
-			p.note("the moved server of %s loses its identity", names([]*memory.Node{n}))
+		if strings.Contains(toReset, addrsOf(n)[1]) { // The other address ends with this one.
 			p.master(n).Execute([]string{"DEL", schema.MetaKey, schema.NodesKey})
 		}
 	}
-}
-
-// replaceFormerServers empties each server whose successor is at another node's address. Doctor reports the two as
-// copies, and nodes set refuses to run beside them. Servers with the same generation stay, because that violates R2.
-func (w *simulation) replaceFormerServers() {
-	for _, n := range w.list() {
-		own := identityOf(w.master(n))
-		isSuccessor := func(other *memory.Node) bool {
-			i := identityOf(w.master(other))
-			return i.id == own.id && i.generation > own.generation
-		}
-		if slices.ContainsFunc(w.list(), isSuccessor) {
-			w.note("the superseded server of %s is replaced with an empty one", names([]*memory.Node{n}))
-			w.master(n).Restart(true)
-		}
-	}
+	return true
 }
 
 // lockOnAllNodes locks a new key, and returns an error unless the server at each node's address grants it.

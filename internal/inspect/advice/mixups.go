@@ -1,6 +1,6 @@
 package advice
 
-// This file contains the advice for addresses that lead to the wrong servers. Each piece needs a row in TestAdvice.
+// This file contains the advice for addresses that lead to the wrong servers. Each change needs a row in TestAdvice.
 
 var (
 	SeparateCopy = change("if one of them is a former server of this node, shut it down permanently; if it belongs to a clone, such as staging" +
@@ -13,4 +13,12 @@ var (
 	RelistSwapped = change("if the server at %v is down, start it, with its data if it has any; if this finding remains, " +
 		"run redlock nodes set %v and then redlock nodes set %v to relist the servers; " +
 		"in between, leave the removed servers running, with their data" + see(changeNodes))
+	// ResetSwapped takes the servers whose identity keeps a displaced node from being restored.
+	ResetSwapped = change("make sure that no former server of these nodes runs at any other address; then run " +
+		"DEL quorumlock:meta quorumlock:nodes on %v, in the nodes' database, and run doctor again" + see("Reset servers that have swapped addresses"))
+
+	SeeOthers = check("follow the advice for the other problems")
+	// RestoreFromInside takes a node's stored address.
+	RestoreFromInside = check("run redlock doctor where %v can be reached, such as in a container on the servers' network, " +
+		"with the addresses that are used there")
 )

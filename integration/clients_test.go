@@ -125,7 +125,7 @@ func (p *process) contend(ctx context.Context, key string, hold time.Duration) {
 			continue
 		}
 		p.locked.Store(max(p.locked.Load(), int64(a.Called)))
-		s.takeOver(key, lease)
+		s.checkHandoff(key, lease)
 		// Count the lease only until it was last seen to be valid. A lost lease is released before this
 		// goroutine runs again, so any later time may overlap the next lease.
 		for now := s.now(); lease.Left() > 0; now = s.now() {
@@ -143,9 +143,9 @@ func (p *process) contend(ctx context.Context, key string, hold time.Duration) {
 	}
 }
 
-// takeOver checks that the previous lease on a key is over by the time the next one is acquired. The
+// checkHandoff checks that the previous lease on a key is over by the time the next one is acquired. The
 // history check would miss an overlap shorter than the interval at which leases are polled.
-func (s *site) takeOver(key string, next *redlock.Lease) {
+func (s *site) checkHandoff(key string, next *redlock.Lease) {
 	last, found := s.clients.leases.Swap(key, next)
 	if found && last.(*redlock.Lease).Left() > 0 && next.Left() > 0 {
 		s.t.Errorf("%v: %s has two holders", s.now(), key)

@@ -24,7 +24,7 @@ const maxTries = 8
 func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 	first := clock.Now()
 	seen := make(rivals)
-	var held *failure // the last round that was lost to another owner
+	var held *failure // the last round that another owner won
 	options := grantOptions{
 		mayReplace:     strings.Join(c.resource.ticket.owners(), " "),
 		permitDeadline: time.Now().Add(c.locker.cfg.NodeTimeout),
@@ -76,9 +76,9 @@ type rival struct {
 //
 // A rival that misses a majority undoes its grants immediately. So if a rival is still present
 // after undoTime, it must have won, and some of the nodes that voted for it have since failed.
-func (r rivals) observe(now clock.Instant, lost *failure, undoTime time.Duration) (isSplit bool) {
+func (r rivals) observe(now clock.Instant, failed *failure, undoTime time.Duration) (isSplit bool) {
 	hasRival := false
-	for i, reply := range lost.replies {
+	for i, reply := range failed.replies {
 		if reply.Vote != protocol.Refused {
 			continue
 		}
@@ -91,7 +91,7 @@ func (r rivals) observe(now clock.Instant, lost *failure, undoTime time.Duration
 		other.nodes = other.nodes.With(i)
 
 		// During a change of nodes, a holder may have a majority of only the old ones.
-		if lost.members.Present().Won(other.nodes) || now.Sub(other.since) > undoTime {
+		if failed.members.Present().Won(other.nodes) || now.Sub(other.since) > undoTime {
 			return false
 		}
 		hasRival = true

@@ -71,7 +71,7 @@ func (c *call) waitForSet(ctx context.Context) (*Lease, *failure) {
 
 		// We held each key on a majority of the nodes, but too few nodes had all of the keys at once.
 		// No notification is sent when that changes, so poll.
-		c.reportLost(failed, reportAfter)
+		c.reportFailure(failed, reportAfter)
 		if failed := c.backOff(ctx, backoff/2+rand.N(backoff/2), failed); failed != nil {
 			return nil, failed
 		}
@@ -122,7 +122,7 @@ func (c *call) lockOne(ctx context.Context, key string) (*Lease, *failure) {
 		resource:    oneKey(key),
 		began:       c.began,
 		reason:      c.reason,
-		lastLost:    c.lastLost,
+		lastFailure: c.lastFailure,
 	}
 	if c.record != nil { // The observer is told why the call is waiting, but sees no other events for this key.
 		one.record = &callRecord{ctx: c.record.ctx, observer: &Observer{Waiting: c.record.observer.Waiting}}
@@ -136,9 +136,9 @@ func (c *call) lockOne(ctx context.Context, key string) (*Lease, *failure) {
 
 	// Keep the last failure, which the call reports if a later step is interrupted. An outage is not
 	// worth reporting, because acquiring this key shows that it is over.
-	c.lastLost = one.lastLost
-	if c.lastLost != nil && errors.Is(c.lastLost.cause, ErrNoQuorum) {
-		c.lastLost = nil
+	c.lastFailure = one.lastFailure
+	if c.lastFailure != nil && errors.Is(c.lastFailure.cause, ErrNoQuorum) {
+		c.lastFailure = nil
 	}
 	return lease, nil
 }

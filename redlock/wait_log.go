@@ -117,12 +117,12 @@ func (q *localQueue) nextToNotify() *waiter {
 	return q.waiters.first
 }
 
-// reportLost reports why a call is still waiting after a failed round, provided that it has waited
+// reportFailure reports why a call is still waiting after a failed round, provided that it has waited
 // for at least after and the reason has changed. It is the counterpart of waitReports for calls
 // that do not queue.
-func (c *call) reportLost(lost *failure, after time.Duration) {
-	lost = c.locker.diagnose(lost)
-	reason := lost.kind()
+func (c *call) reportFailure(failed *failure, after time.Duration) {
+	failed = c.locker.diagnose(failed)
+	reason := failed.kind()
 	waited := clock.Now().Sub(c.began)
 	if waited < after || reason == c.reason {
 		return
@@ -130,9 +130,9 @@ func (c *call) reportLost(lost *failure, after time.Duration) {
 	c.reason = reason
 
 	c.locker.mu.Lock()
-	log := c.locker.waitLog.admit(clock.Now(), reason, errors.Is(lost.cause, ErrHeld))
+	log := c.locker.waitLog.admit(clock.Now(), reason, errors.Is(failed.cause, ErrHeld))
 	c.locker.mu.Unlock()
-	c.reportWaiting(lost, waited, log)
+	c.reportWaiting(failed, waited, log)
 }
 
 // reportWaiting tells the observer why the call is waiting, and logs the reason if the rate limit

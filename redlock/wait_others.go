@@ -84,15 +84,15 @@ func (o *othersWait) recordAsked() {
 	}
 }
 
-// recordLost records a failed round, and decides when to retry. turns is nil in Fenced mode.
-func (o *othersWait) recordLost(now clock.Instant, lost *failure, turns *protocol.Turns) {
-	takesTurns := turns != nil && errors.Is(lost.cause, ErrHeld)
+// recordFailure records a failed round, and decides when to retry. turns is nil in Fenced mode.
+func (o *othersWait) recordFailure(now clock.Instant, failed *failure, turns *protocol.Turns) {
+	takesTurns := turns != nil && errors.Is(failed.cause, ErrHeld)
 	round := protocol.LostRound{
-		Took:     lost.took,
-		Replies:  lost.replies,
-		Queued:   lost.queued,
+		Took:     failed.took,
+		Replies:  failed.replies,
+		Queued:   failed.queued,
 		Waits:    o.core.waitingQueues,
-		Poll:     lost.otherSlot || lost.isNextAfterPlainHolder(), // In neither case is a notification sent.
+		Poll:     failed.otherSlot || failed.isNextAfterPlainHolder(), // In neither case is a notification sent.
 		Deferred: takesTurns && turns.Defers(),
 	}
 

@@ -27,10 +27,10 @@ type localQueue struct {
 	waiters     waiterList
 	leases      int32 // number of live leases acquired through this queue
 	multiHolder bool  // semaphores and readers: a local lease does not block the next waiter
-	// lastLost is the failure of the acquirer's last round. It is nil until a round fails, and is
+	// lastFailure is the failure of the acquirer's last round. It is nil until a round fails, and is
 	// reset when a lease is acquired.
-	lastLost *failure
-	lastHeld time.Duration // monotonic time at which a lease from this queue last ended, or began after a wait
+	lastFailure *failure
+	lastHeld    time.Duration // monotonic time at which a lease from this queue last ended, or began after a wait
 	// others tracks the wait for other processes. It is nil until a round fails, and whenever the
 	// queue has no waiters.
 	others   *othersWait
@@ -70,20 +70,20 @@ func (c *call) queueUp(ctx context.Context) (*Lease, *failure) {
 	}
 
 	for {
-		lease, lost := w.run(ctx)
+		lease, failed := w.run(ctx)
 		if lease != nil {
 			return lease, nil
 		}
-		if failed := w.leave(ctx, lost); failed != nil {
-			return nil, failed
+		if why := w.leave(ctx, failed); why != nil {
+			return nil, why
 		}
 		// A handoff arrived just before the waiter could leave, so it has to take that lease.
 	}
 }
 
-// run performs the waiter's steps until it has a lease or must give up. lost is the failure of the round
+// run performs the waiter's steps until it has a lease or must give up. failed is the failure of the round
 // that made it give up, or nil if it was interrupted while it slept.
-func (w *waiter) run(ctx context.Context) (_ *Lease, lost *failure) {
+func (w *waiter) run(ctx context.Context) (_ *Lease, failed *failure) {
 	c := w.call
 	for {
 		next := w.next()
@@ -98,7 +98,7 @@ func (w *waiter) run(ctx context.Context) (_ *Lease, lost *failure) {
 			if failed == nil || failed.isFinal() {
 				return lease, failed
 			}
-			w.roundLost(failed)
+			w.roundFailed(failed)
 
 		default:
 			c.yieldAdmission()
@@ -202,45 +202,45 @@ func (lease *Lease) accept(e *ending) bool {
 // maxSlotRetries is how many times in a row a waiter may try another semaphore slot without backing off.
 const maxSlotRetries = 3
 
-// roundLost records the failure of the acquirer's last round, which determines when it retries. If
+// roundFailed records the failure of the acquirer's last round, which determines when it retries. If
 // another semaphore slot appears to be free, the retry is immediate, up to maxSlotRetries times in a row.
-func (w *waiter) roundLost(lost *failure) {
+func (w *waiter) roundFailed(failed *failure) {
 	q := w.queue
 	q.core.mu.Lock()
 	defer q.core.mu.Unlock()
 
 	w.asks = false
 	w.slotRetries++
-	if lost.otherSlot && w.slotRetries <= maxSlotRetries {
+	if failed.otherSlot && w.slotRetries <= maxSlotRetries {
 		return
 	}
 	w.slotRetries = 0
 
 	now := clock.Now()
 	if q.turns != nil {
-		lost = lost.withHolderOf(q.lastLost) // Most polls in Plain mode do not read the holder.
+		failed = failed.withHolderOf(q.lastFailure) // Most polls in Plain mode do not read the holder.
 	}
-	q.lastLost = lost
+	q.lastFailure = failed
 	if q.others == nil {
 		q.others = q.core.newOthersWait(now, w.resource)
 	}
 
 	// Notifications are useful only if another owner holds the key. A round without a quorum suggests
 	// that the nodes are struggling, and opening another connection to each would make matters worse.
-	if w.params.Fenced && errors.Is(lost.cause, ErrHeld) {
+	if w.params.Fenced && errors.Is(failed.cause, ErrHeld) {
 		q.core.subscribeLocked()
 	}
-	if w.resource.semaphore != nil && errors.Is(lost.cause, ErrHeld) {
+	if w.resource.semaphore != nil && errors.Is(failed.cause, ErrHeld) {
 		q.core.notifySlotHolderLocked(q)
 	}
 
-	q.others.recordLost(now, lost, q.turns)
+	q.others.recordFailure(now, failed, q.turns)
 }
 
 // leave removes the waiter from its queue when the call has to give up, and returns the failure to
-// report. lost is the failure of the round that just ended, if any. If a handoff arrived first,
+// report. failed is the failure of the round that just ended, if any. If a handoff arrived first,
 // leave returns nil, and the caller must take the lease.
-func (w *waiter) leave(ctx context.Context, lost *failure) *failure {
+func (w *waiter) leave(ctx context.Context, failed *failure) *failure {
 	q := w.queue
 	ended := ctx.Err() != nil // ctx may be user code, so call it before locking.
 
@@ -256,11 +256,11 @@ func (w *waiter) leave(ctx context.Context, lost *failure) *failure {
 
 	switch {
 	case ended: // Report the most specific reason that is known.
-		return cmp.Or(why, lost, blocked, w.lastLost, notAsked).withContext(ctx)
+		return cmp.Or(why, failed, blocked, w.lastFailure, notAsked).withContext(ctx)
 	case q.core.isClosed():
 		return lockerClosed
 	}
-	return lost
+	return failed
 }
 
 // acquirer returns the waiter responsible for contacting the nodes, now or after its backoff.
@@ -324,10 +324,10 @@ func (q *localQueue) leaseBegan(now clock.Instant, w *waiter, a *attempt) {
 	defer q.core.mu.Unlock()
 
 	q.leases++
-	if q.lastLost != nil && errors.Is(q.lastLost.cause, ErrHeld) {
-		q.lastHeld = now.Mono() // The other waiters still need a reason when lastLost is gone.
+	if q.lastFailure != nil && errors.Is(q.lastFailure.cause, ErrHeld) {
+		q.lastHeld = now.Mono() // The other waiters still need a reason when lastFailure is gone.
 	}
-	q.lastLost = nil
+	q.lastFailure = nil
 
 	if q.turns != nil {
 		hasClaim := q.turns.RecordWin(now, a.machine.Started())
@@ -408,8 +408,8 @@ func (q *localQueue) waitReason(w *waiter, blocked *failure) *failure {
 		return blocked
 	}
 
-	if q.lastLost != nil {
-		return q.lastLost
+	if q.lastFailure != nil {
+		return q.lastFailure
 	}
 
 	// A reader never waits for other readers in this process.

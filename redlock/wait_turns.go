@@ -33,12 +33,12 @@ func (c *call) inquireLocked(owner *node.Owner) {
 func (c *call) needsHolder(now clock.Instant) bool {
 	left := c.waiter.patience - now.Sub(c.began)
 	q := c.waiter.queue
-	if q.lastLost == nil { // There is no polling interval yet, so allow for one round that times out.
+	if q.lastFailure == nil { // There is no polling interval yet, so allow for one round that times out.
 		return left < c.locker.cfg.NodeTimeout
 	}
 
 	// Estimate the time until the next poll from the last interval, which the backoff doubles.
-	sinceLastPoll := now.Sub(q.lastLost.at)
+	sinceLastPoll := now.Sub(q.lastFailure.at)
 	return left < min(2*sinceLastPoll, q.turns.LongestPoll())
 }
 

@@ -123,7 +123,7 @@ func (o *operator) repairNextNodes(ctx context.Context, early *inventory) waitRe
 
 // keyOfOldClient returns a key that a client may hold without following the change.
 //
-// Clients of revision b3b8feb do not follow configuration changes. They cannot acquire new locks, but
+// Clients of release 1 do not follow configuration changes. They cannot acquire new locks, but
 // may keep renewing the ones they hold. Their keys look like other applications' short-lived keys,
 // except that they outlast the change. The change therefore waits until none of these keys from the
 // early inventory remains.

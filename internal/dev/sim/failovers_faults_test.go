@@ -43,8 +43,8 @@ func (s *shard) replicas() []*memory.Node {
 // tell records an event that affects the given servers.
 func (f *fleet) tell(what string, servers ...*memory.Node) { f.note("%s %s", names(servers), what) }
 
-// takeOver promotes a replica and points the shard's address at it.
-func (f *fleet) takeOver(s *shard, next *memory.Node) {
+// makeMaster promotes a replica and points the shard's address at it.
+func (f *fleet) makeMaster(s *shard, next *memory.Node) {
 	f.tell("is promoted", next)
 	if onlyConfirmer := f.replicas == 1 && f.coverage.hasAlwaysHeld(); !onlyConfirmer {
 		f.lostWrites.Store(true)
@@ -108,7 +108,7 @@ func (f *fleet) switchOver(s *shard) {
 	defer end()
 	old, replicas := s.Addressed(), s.replicas()
 	f.tell("is replaced in a planned failover", old)
-	f.takeOver(s, replicas[0])
+	f.makeMaster(s, replicas[0])
 	f.follow(s, replicas[0], replicas[1:]...)
 	time.Sleep(upTo(s.r, 3*f.maxTTL))
 	f.follow(s, replicas[0], old)
@@ -130,7 +130,7 @@ func (f *fleet) crash(s *shard) {
 		old.SetFault(memory.BlackHole)
 	}
 	time.Sleep(upTo(s.r, pick(s.r, f.maxTTL/10, f.maxTTL/10, f.maxTTL))) // down-after-milliseconds
-	f.takeOver(s, replicas[0])
+	f.makeMaster(s, replicas[0])
 	f.follow(s, replicas[0], replicas[1:]...)
 	wake(f.alert)
 	time.Sleep(upTo(s.r, 3*f.maxTTL))
@@ -166,7 +166,7 @@ func (f *fleet) partition(s *shard) {
 		s.Stall(n)
 	}
 	time.Sleep(upTo(s.r, pick(s.r, f.maxTTL/10, f.maxTTL)))
-	f.takeOver(s, replicas[0])
+	f.makeMaster(s, replicas[0])
 	f.follow(s, replicas[0], replicas[1:]...)
 	for range s.r.IntN(3) {
 		if s.r.IntN(3) == 0 {

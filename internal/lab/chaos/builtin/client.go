@@ -31,9 +31,9 @@ var shared = workload.Keys{
 type version int
 
 const (
-	firstVersion  version = iota // b3b8feb
-	secondVersion                // ebae553
-	thirdVersion                 // 470ac10
+	firstVersion  version = iota // release 1
+	secondVersion                // release 2
+	thirdVersion                 // release 3
 	thisVersion
 )
 

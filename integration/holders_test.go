@@ -38,7 +38,8 @@ func TestManyLeasesOnSlowLinks(t *testing.T) {
 			leases[i], errs[i] = l.Lock(t.Context(), fmt.Sprint("key-", i))
 		})
 	}
-	if all.Wait(); errors.Join(errs...) != nil {
+	all.Wait()
+	if errors.Join(errs...) != nil {
 		t.Fatal(errors.Join(errs...))
 	}
 
@@ -53,7 +54,8 @@ func TestManyLeasesOnSlowLinks(t *testing.T) {
 		if err == nil {
 			continue
 		}
-		if failed++; failed == 1 {
+		failed++
+		if failed == 1 {
 			t.Error(err)
 		}
 	}

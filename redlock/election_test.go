@@ -115,7 +115,8 @@ func TestElectAfterLossOfData(t *testing.T) {
 	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
 		l, terms := nodes.Locker(redlock.Config{Logger: silent}), 0
 		if err := l.Elect(t.Context(), "k", func(context.Context, uint64) error {
-			if terms++; terms == 1 {
+			terms++
+			if terms == 1 {
 				time.Sleep(time.Millisecond) // until the last node has granted the key
 				for _, c := range nodes.Clients() {
 					c.Del(t.Context(), "k")
@@ -134,7 +135,8 @@ func TestElectReturnsLeadsError(t *testing.T) {
 		l, terms := nodes.Locker(redlock.Config{Logger: silent}), 0
 		own := fmt.Errorf("step 3: %w", redlock.ErrLost)
 		err := l.Elect(t.Context(), "leader", func(context.Context, uint64) error {
-			if terms++; terms > 100 {
+			terms++
+			if terms > 100 {
 				return nil
 			}
 			return own

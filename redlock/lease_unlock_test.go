@@ -61,7 +61,8 @@ func TestLeaderThatResignsInTimeDoesNotCampaignAgain(t *testing.T) {
 		l, _ := nodes.process(t, redlock.Config{}, 0)
 		terms := 0
 		err := l.Elect(t.Context(), "k", func(ctx context.Context, _ uint64) error {
-			if terms++; terms == 1 {
+			terms++
+			if terms == 1 {
 				workThroughAHang(t, ctx, nodes)
 			}
 			return nil
@@ -271,7 +272,8 @@ func TestUnlockAmongOtherLeasesOnSlowNodes(t *testing.T) {
 			}
 			delayAnswers(links, 2*time.Second)
 			time.Sleep(after)
-			if runs++; lease.Err() == nil && lease.Unlock(t.Context()) != nil {
+			runs++
+			if lease.Err() == nil && lease.Unlock(t.Context()) != nil {
 				failed++
 			}
 		})

@@ -169,7 +169,8 @@ func TestPlainNamesOneKey(t *testing.T) {
 			time.Sleep(2 * time.Minute)
 			seen := make(map[string]bool)
 			for _, s := range servers {
-				if s.mu.Lock(); len(s.refused) > 0 {
+				s.mu.Lock()
+				if len(s.refused) > 0 {
 					t.Errorf("cluster %t: %s", isCluster, strings.Join(s.refused, "\n"))
 				}
 				maps.Copy(seen, s.seen)

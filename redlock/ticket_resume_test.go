@@ -249,7 +249,8 @@ func TestResumedLeaseTakesAllNodes(t *testing.T) {
 		time.Sleep(time.Second)
 		nodes.Disconnect(2)
 		resumed, lost := l.Resume(t.Context(), ticket)
-		if nodes.Heal(2); err != nil || lost != nil {
+		nodes.Heal(2)
+		if err != nil || lost != nil {
 			t.Fatal(err, lost)
 		}
 		time.Sleep(resumed.TTL())

@@ -158,7 +158,8 @@ func TestTurnsOfRegions(t *testing.T) {
 				links[i].Slow(time.Millisecond/2, 0)
 			}
 			got := compete(t, 20*time.Millisecond, lockers...)
-			if turns += slices.Min(got); slices.Max(got)-slices.Min(got) > 1 {
+			turns += slices.Min(got)
+			if slices.Max(got)-slices.Min(got) > 1 {
 				t.Errorf("got %d locks, want equal shares", got)
 			}
 		})
@@ -404,7 +405,8 @@ func TestHandOffTakesTwoRoundTrips(t *testing.T) {
 			}
 			// A new holder leaves the wait queues of the nodes that have not granted it the key yet. Rarely,
 			// that request holds up its release on a majority.
-			if slices.Sort(took); took[len(took)-4] > 2*trip || slices.Max(took) > 3*trip {
+			slices.Sort(took)
+			if took[len(took)-4] > 2*trip || slices.Max(took) > 3*trip {
 				t.Errorf("round trips of %v: handoffs took %v", trip, took)
 			}
 		})
@@ -461,7 +463,8 @@ func TestGivingUpAsksNobody(t *testing.T) {
 			all.Go(func() { _, _ = l.Lock(ctx, "k") })
 			time.Sleep(10 * time.Millisecond)
 		}
-		if all.Wait(); rounds.Load() > 10 {
+		all.Wait()
+		if rounds.Load() > 10 {
 			t.Errorf("200 callers asked the nodes %d times in 3s, want about 3", rounds.Load())
 		}
 	})

@@ -220,7 +220,8 @@ func TestPlainFreeKeyAfterAWaiterIsGone(t *testing.T) {
 		synctest.Wait()
 		mustUnlock(t, lease)
 		began := time.Now()
-		if testutil.Lock(t, l, "k"); time.Since(began) > 0 {
+		testutil.Lock(t, l, "k")
+		if time.Since(began) > 0 {
 			t.Errorf("waited %v for a free key", time.Since(began))
 		}
 	})

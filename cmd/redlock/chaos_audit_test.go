@@ -132,7 +132,8 @@ func TestChaosFindsOverruns(t *testing.T) {
 		t.Run(c.env+" "+c.preset, func(t *testing.T) {
 			t.Parallel()
 			r := startChaos(t, jobTest(t), "env "+c.env+" redlock chaos "+c.preset+" --nodes embedded:1 -- go test -vet=off -count=1 ./...")
-			if r.wantExit(c.code, c.says); strings.Contains(r.seen, "WARN redlock:") || strings.Contains(c.env, "plain") && strings.Contains(r.seen, "capped") {
+			r.wantExit(c.code, c.says)
+			if strings.Contains(r.seen, "WARN redlock:") || strings.Contains(c.env, "plain") && strings.Contains(r.seen, "capped") {
 				t.Errorf("got the library's log, or a cap that does not apply:\n%s", r.seen)
 			}
 		})

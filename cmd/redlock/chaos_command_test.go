@@ -125,7 +125,8 @@ func TestChaosRestoresOwnNodes(t *testing.T) {
 			}
 			obey("start", func(ctx context.Context) error { return server.Start(ctx, testbed.Keep) })
 			r.await("end of kill")
-			if r.await("rerun"); strings.Contains(r.seen, "is not granting locks") {
+			r.await("rerun")
+			if strings.Contains(r.seen, "is not granting locks") {
 				t.Errorf("the restored node is reported as down:\n%s", r.seen)
 			}
 			_ = r.Wait()
@@ -163,7 +164,8 @@ func startChaos(t *testing.T, dir, line string) *chaosRun {
 func (r *chaosRun) await(text string) string {
 	r.t.Helper()
 	for r.output.Scan() {
-		if r.seen += r.output.Text() + "\n"; strings.Contains(r.output.Text(), text) {
+		r.seen += r.output.Text() + "\n"
+		if strings.Contains(r.output.Text(), text) {
 			return r.output.Text()
 		}
 	}

@@ -134,7 +134,8 @@ func TestOutagePages(t *testing.T) {
 	})
 	// The library's own times are not scaled, so only a full run shows how soon a page fires.
 	for job, after := range first {
-		if t.Logf("%s: paged after %v", job, after.Round(time.Second/10)); *full && after > 5*time.Minute {
+		t.Logf("%s: paged after %v", job, after.Round(time.Second/10))
+		if *full && after > 5*time.Minute {
 			t.Errorf("%s: paged too late", job)
 		}
 	}

@@ -101,7 +101,8 @@ func (result) QuorumRows() (rows []QuorumRow) {
 // DurableRows returns the setups that durableArgs measure.
 func (r result) DurableRows() (rows []QuorumRow) {
 	for _, row := range r.QuorumRows() {
-		if row.Durable = true; row.Scenario == bench.Healthy {
+		row.Durable = true
+		if row.Scenario == bench.Healthy {
 			rows = append(rows, row)
 		}
 	}

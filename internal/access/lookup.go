@@ -106,7 +106,8 @@ func (l *lookup) awaitMaster() (string, error) {
 		case <-hedge:
 			l.askMore(len(l.unasked))
 		case got := <-l.reports:
-			if l.record(got); got.err != nil {
+			l.record(got)
+			if got.err != nil {
 				failed = worse(failed, got.err)
 			}
 		}
@@ -190,11 +191,13 @@ func (l *lookup) follow(opening context.Context, addr string) {
 	}
 	for pause := 2 * askAgainAfter; ; pause = min(2*pause, reconnectAtLeastEvery) {
 		client, a, err := l.resolver.connectAndAsk(ctx, addr, l.node)
-		if onResult(err == nil); err == nil {
+		onResult(err == nil)
+		if err == nil {
 			send(a, nil)
 			err = &NoMasterError{Asked: addr, Connected: true, Err: l.askAgain(client, func(a answer) { send(a, nil) })}
 		}
-		if send(answer{}, err); !timing.Sleep(l.ctx, pause) {
+		send(answer{}, err)
+		if !timing.Sleep(l.ctx, pause) {
 			return
 		}
 		ctx = l.ctx

@@ -41,7 +41,8 @@ func (a *AnyOf) Add(ctx context.Context) (_ context.Context, onResult func(succe
 			return
 		}
 		*countedIn--
-		if countedIn = counter; counter != nil {
+		countedIn = counter
+		if counter != nil {
 			*counter++
 		}
 		if a.hopeful == 0 && a.silent > 0 && a.onSilence != nil {

@@ -31,7 +31,8 @@ func Dialer(config func() (*tls.Config, error)) func(ctx context.Context, networ
 }
 
 func openTLS(ctx context.Context, config *tls.Config, network, addr string) (net.Conn, error) {
-	if config = config.Clone(); config.ServerName == "" {
+	config = config.Clone()
+	if config.ServerName == "" {
 		config.ServerName = serverName(ctx, addr)
 	}
 	if !mayResume(config) {

@@ -74,7 +74,8 @@ func TestAdviceForSwappedAddresses(t *testing.T) {
 						advice = lists.FindStringSubmatch(f.Do)
 					}
 				}
-				if slices.Sort(empty); !slices.Equal(empty, addrs(c.vacated)) || found.Count(Problem) != len(empty) || advice == nil {
+				slices.Sort(empty)
+				if !slices.Equal(empty, addrs(c.vacated)) || found.Count(Problem) != len(empty) || advice == nil {
 					n.Fatalf("got %+v, want a problem with advice for each of %q", found.Findings, c.vacated)
 				}
 

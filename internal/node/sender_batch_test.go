@@ -50,7 +50,8 @@ func TestDetachedGrantGetsNoExtraTime(t *testing.T) {
 			p := pending{Request: &Request{Op: protocol.Grant, owner: NewOwner("owner", "k"), Sent: clock.Now()}}
 			p.owner.detached.Store(detached)
 			time.Sleep(1500 * time.Millisecond)
-			if p.answerIfUseless(n, clock.Now(), nil); p.answered != detached {
+			p.answerIfUseless(n, clock.Now(), nil)
+			if p.answered != detached {
 				t.Errorf("detached: %v; dropped: %v", detached, p.answered)
 			}
 		}

@@ -14,7 +14,8 @@ func TestGroup(t *testing.T) {
 			began := time.Now()
 			g.Go(func() { time.Sleep(2 * time.Second) })
 			time.AfterFunc(time.Second, func() { g.Go(func() { time.Sleep(2 * time.Second) }) })
-			if g.Wait(); time.Since(began) != 3*time.Second {
+			g.Wait()
+			if time.Since(began) != 3*time.Second {
 				t.Errorf("Wait returned after %v, want 3s", time.Since(began))
 			}
 		}

@@ -180,7 +180,8 @@ func TestStaleLeader(t *testing.T) {
 				return nil
 			})
 		}
-		if time.Sleep(15 * time.Second); len(terms) != 2 {
+		time.Sleep(15 * time.Second)
+		if len(terms) != 2 {
 			t.Fatalf("got %d leaders, want 2", len(terms))
 		}
 		if first, second := <-terms, <-terms; first >= second {
@@ -246,7 +247,8 @@ func (c *counter) increment(lease *redlock.Lease, work time.Duration) error {
 	if err := c.access(lease, c.bug == "none", func() { read = c.total }); err != nil {
 		return err
 	}
-	if time.Sleep(work); c.bug == "trusts its lease" && lease.Err() != nil {
+	time.Sleep(work)
+	if c.bug == "trusts its lease" && lease.Err() != nil {
 		return lease.Err()
 	}
 	return c.access(lease, c.bug == "none" || c.bug == "fences only writes", func() { c.total = read + 1 })

@@ -67,7 +67,8 @@ func (w *wire) springs(request []byte, isEarly bool) *trap {
 	if t == nil || (t.early && !isEarly) || !bytes.Contains(request, []byte(t.key)) {
 		return nil
 	}
-	if t.passes--; t.passes >= 0 {
+	t.passes--
+	if t.passes >= 0 {
 		return nil
 	}
 	w.trap = nil

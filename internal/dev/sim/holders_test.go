@@ -305,7 +305,8 @@ func (s *service) searchKeys(c closing) {
 			if s.keys[key] == undone && protocol.Value(value).Ticket() && c.err == nil {
 				s.broken("Close waits for the undo of a Detach: it has returned nil, and %s keeps a ticket for %s for %v", n.Name, key, n.TTL(key))
 			}
-			if copies[key]++; copies[key] != len(s.nodes)/2+1 {
+			copies[key]++
+			if copies[key] != len(s.nodes)/2+1 {
 				continue
 			}
 			switch state := s.keys[key]; {

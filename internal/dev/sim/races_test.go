@@ -160,7 +160,8 @@ func (k *track) useUp(p *process, ticket string) (spent []string) {
 	ctx := context.Background()
 	for range pick(k.r, 0, 0, 1, 2) {
 		next, err := p.locker.ExtendTicket(ctx, ticket, redlock.Extension{For: time.Hour})
-		if k.note("ExtendTicket: %v", err); err == nil {
+		k.note("ExtendTicket: %v", err)
+		if err == nil {
 			spent, ticket = append(spent, ticket), next.Text
 		}
 	}

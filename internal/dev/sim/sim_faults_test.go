@@ -203,7 +203,8 @@ func (w *simulation) force(ctx context.Context, r *rand.Rand) {
 		for _, c := range clients {
 			limited, cancel := context.WithTimeout(ctx, timeout)
 			if holder, err := inspect.ForceOn(limited, c, key, "sim", time.Minute); err == nil && holder.OwnerID() != "" {
-				if ended[holder]++; ended[holder] == len(w.nodes)/2+1 {
+				ended[holder]++
+				if ended[holder] == len(w.nodes)/2+1 {
 					w.count(&w.tally.forced)
 				}
 			}

@@ -211,7 +211,8 @@ func TestNewMasterDiesAndReturns(t *testing.T) {
 					w.kill(c.next)
 				}
 			})
-			if t.Logf("%+v; %v", r, err); !w.dead[c.next] {
+			t.Logf("%+v; %v", r, err)
+			if !w.dead[c.next] {
 				t.Fatalf("the failover did not reach that step: %v", err)
 			}
 			if err == nil || r.Master == c.next.Addr() {

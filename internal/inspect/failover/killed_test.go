@@ -23,7 +23,8 @@ func TestKilledCommandKeepsLeases(t *testing.T) {
 	w.killCommandAt(Moved)
 	time.Sleep(3 * time.Second)
 	f, _ := u.takeFigures()
-	if t.Log(f); f.leasesLost > 0 {
+	t.Log(f)
+	if f.leasesLost > 0 {
 		t.Errorf("lost %d leases", f.leasesLost)
 	}
 }

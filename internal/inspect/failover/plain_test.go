@@ -177,7 +177,8 @@ func TestPlainUnplannedFailoverIsNoRetry(t *testing.T) {
 			setRule("-sentinel|failover")
 			refusals = 0
 		} else if step == Notice && refusals >= 0 {
-			if refusals++; refusals == len(w.bed.Sentinels()) {
+			refusals++
+			if refusals == len(w.bed.Sentinels()) {
 				setRule("+sentinel|failover")
 				w.command(c.leader, "SENTINEL", "FAILOVER", w.group.Name)
 			}

@@ -25,7 +25,8 @@ func TestFailedPromotionIsFree(t *testing.T) {
 	u := w.startUsers(20, 100*time.Millisecond)
 	steps := map[Step]int{}
 	r, err := w.run(t.Context(), func(step Step) {
-		if steps[step]++; step == Checked {
+		steps[step]++
+		if step == Checked {
 			w.setSentinelUser("-slaveof")
 		}
 	})
@@ -43,7 +44,8 @@ func TestFailedPromotionIsFree(t *testing.T) {
 		t.Errorf("got %+v", r)
 	}
 	f, lostWrites := u.takeFigures()
-	if t.Log(f); f.leasesLost+f.ranTwice+lostWrites > 0 {
+	t.Log(f)
+	if f.leasesLost+f.ranTwice+lostWrites > 0 {
 		t.Errorf("%v, and lost %d writes", f, lostWrites)
 	}
 
@@ -81,7 +83,8 @@ func TestOneSentinelCannotPromote(t *testing.T) {
 	}
 	w.eventually("there is one master", w.checkOneMaster)
 	f, lostWrites := u.takeFigures()
-	if t.Log(f); f.leasesLost+f.ranTwice+lostWrites > 0 {
+	t.Log(f)
+	if f.leasesLost+f.ranTwice+lostWrites > 0 {
 		t.Errorf("%v, and lost %d writes", f, lostWrites)
 	}
 }

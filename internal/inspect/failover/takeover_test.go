@@ -38,7 +38,8 @@ func TestChosenReplicaResumes(t *testing.T) {
 			_ = c.next.Resume(t.Context())
 		}
 	})
-	if t.Logf("%+v; %v", r, err); chosen < 2 {
+	t.Logf("%+v; %v", r, err)
+	if chosen < 2 {
 		t.Fatal("the replica was promoted before it hung")
 	}
 	w.eventually("there is one master", w.checkOneMaster)

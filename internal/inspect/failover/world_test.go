@@ -337,7 +337,8 @@ func (u *users) request(ctx context.Context, i int) {
 func (u *users) job(ctx context.Context, l *redlock.Locker, key string) {
 	_ = l.Once(ctx, key, time.Hour, func(context.Context) error { // Only a second run is an error here.
 		u.record(func(f *figures) {
-			if u.jobs[key]++; u.jobs[key] > 1 {
+			u.jobs[key]++
+			if u.jobs[key] > 1 {
 				f.ranTwice++
 			}
 		})

@@ -15,7 +15,8 @@ func TestSleeper(t *testing.T) {
 	for i := range 4 * maxTimers {
 		sleepers.Go(func() {
 			deadline := time.Now().Add(time.Duration(i) * 10 * time.Microsecond)
-			if s.Until(t.Context(), deadline); time.Now().Before(deadline) {
+			s.Until(t.Context(), deadline)
+			if time.Now().Before(deadline) {
 				t.Errorf("sleeper %d woke up early", i)
 			}
 		})

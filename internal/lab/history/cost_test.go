@@ -32,7 +32,8 @@ func TestToleratedFault(t *testing.T) {
 			h.Add(Attempt{Own: true, Called: at, Returned: at, Error: "no quorum"})
 		}
 		var r Result
-		if h.availability(&r); r.Broken != want {
+		h.availability(&r)
+		if r.Broken != want {
 			t.Errorf("tolerated %t: %d calls count as failed, want %d", tolerated, r.Broken, want)
 		}
 	}

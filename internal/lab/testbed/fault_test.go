@@ -138,7 +138,8 @@ func TestInject(t *testing.T) {
 		if last[i.Fault.String()] = i; i.Active.IsZero() || !i.Stopping.IsZero() && i.Fault.Length == 0 {
 			return
 		}
-		if active++; active < 7 { // four open-ended faults report once each, and the short one three times
+		active++
+		if active < 7 { // four open-ended faults report once each, and the short one three times
 			return
 		}
 		cancel()
@@ -215,7 +216,8 @@ func TestLink(t *testing.T) {
 	n := c.Nodes()[0]
 	set(t, n, "k", 0)
 	began := time.Now()
-	if n.Link.Set(memory.Healthy, 40*time.Millisecond); get(t, n.Addr(), "k") != "v" || time.Since(began) < 40*time.Millisecond {
+	n.Link.Set(memory.Healthy, 40*time.Millisecond)
+	if get(t, n.Addr(), "k") != "v" || time.Since(began) < 40*time.Millisecond {
 		t.Errorf("a slow round trip took %v, want at least 40ms", time.Since(began))
 	}
 	for _, c := range []struct {

@@ -100,7 +100,8 @@ func TestAttachCluster(t *testing.T) {
 	found := 0
 	for _, n := range bed.Nodes() {
 		keys, err := n.RemoveKeys(t.Context(), "run/")
-		if found += len(keys); err != nil || len(keys) > 1 {
+		found += len(keys)
+		if err != nil || len(keys) > 1 {
 			t.Errorf("%s: got %q, %v", n.Addr(), keys, err)
 		}
 	}

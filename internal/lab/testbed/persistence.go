@@ -10,7 +10,8 @@ import (
 func (n *Node) Appendfsync(ctx context.Context) (setting string, err error) {
 	err = n.ask(ctx, "read the configuration of", func(client *redis.Client) error {
 		config, err := client.ConfigGet(ctx, "append*").Result()
-		if setting = config["appendfsync"]; config["appendonly"] == "no" {
+		setting = config["appendfsync"]
+		if config["appendonly"] == "no" {
 			setting = "off"
 		}
 		return err

@@ -106,10 +106,12 @@ func (s *scene) withHandshake(dial memory.Dialer) memory.Dialer {
 		if err != nil {
 			return nil, err
 		}
-		if s.handshakes.Add(1); s.handshakesHang.Load() {
+		s.handshakes.Add(1)
+		if s.handshakesHang.Load() {
 			<-ctx.Done()
 		}
-		if sleep(ctx, cpu.Queue(slowerBy*handshakeCost)); ctx.Err() != nil {
+		sleep(ctx, cpu.Queue(slowerBy*handshakeCost))
+		if ctx.Err() != nil {
 			_ = c.Close()
 			return nil, ctx.Err()
 		}

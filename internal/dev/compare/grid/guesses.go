@@ -44,7 +44,8 @@ func guessCells() (all []cell) {
 func (s *scene) withSlowDial(dial memory.Dialer) memory.Dialer {
 	return func(ctx context.Context, network, addr string) (net.Conn, error) {
 		dead := s.deadBackend.Load()
-		if sleep(ctx, s.setup.dialTime); ctx.Err() != nil {
+		sleep(ctx, s.setup.dialTime)
+		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
 		if dead != nil {

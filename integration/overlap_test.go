@@ -183,7 +183,8 @@ func TestOverlappingCallsBehindTwemproxy(t *testing.T) {
 	shard := bed.Nodes()[0]
 	o := newOverlap(t, redlock.Plain)
 	o.connect(&redis.UniversalOptions{Addrs: []string{runTwemproxy(t, bed, "")}})
-	o.through(asking(t, shard, "SCRIPT", "FLUSH"), asking(t, shard, "CLIENT", "PAUSE", 200), o.wantNoFailures, asking(t, shard, "CLIENT", "KILL", "TYPE", "normal"))
+	o.through(asking(t, shard, "SCRIPT", "FLUSH"), asking(t, shard, "CLIENT", "PAUSE", 200),
+		o.wantNoFailures, asking(t, shard, "CLIENT", "KILL", "TYPE", "normal"))
 }
 
 func TestOverlappingCallsWithTLSAndRenewedCredentials(t *testing.T) {

@@ -74,7 +74,8 @@ func TestUserWithTheRulesOfTheError(t *testing.T) {
 	admin := redis.NewClient(&redis.Options{Addr: c.Addrs()[0], Password: "other"})
 	defer admin.Close()
 	set := func(rules ...any) {
-		if err := admin.Do(t.Context(), append([]any{"ACL", "SETUSER", "app", "reset", "resetchannels", "on", ">secret", "~orders/*"}, rules...)...).Err(); err != nil {
+		if err := admin.Do(t.Context(),
+			append([]any{"ACL", "SETUSER", "app", "reset", "resetchannels", "on", ">secret", "~orders/*"}, rules...)...).Err(); err != nil {
 			t.Fatal(err)
 		}
 	}

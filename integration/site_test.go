@@ -288,7 +288,8 @@ func (s *site) secured(url string) string {
 	if s.signer == nil {
 		return url
 	}
-	return strings.Replace(url, "redis://", "rediss://", 1) + "&tls_ca=" + s.path("ca.crt") + "&tls_cert=" + s.path("client.crt") + "&tls_key=" + s.path("client.key")
+	return strings.Replace(url, "redis://", "rediss://", 1) + "&tls_ca=" + s.path("ca.crt") +
+		"&tls_cert=" + s.path("client.crt") + "&tls_key=" + s.path("client.key")
 }
 
 func (s *site) urls() []string {

@@ -34,8 +34,10 @@ func goList(t *testing.T, args ...string) string {
 // or charts.
 func TestImports(t *testing.T) {
 	out := goList(t, "-deps", "-f", "{{if not .Standard}}{{.Module.Path}} {{.ImportPath}}{{end}}", ".")
-	packages := []string{"clock", "quorum", "redlock", "internal/access", "internal/members", "internal/node", "internal/node/connection", "internal/node/nodeerr", "internal/node/schema", "internal/protocol", "internal/spread", "internal/textfile",
-		"internal/clientcheck", "internal/logqueue", "internal/parallel", "internal/repair", "internal/spread/assign", "internal/supervision", "internal/timing"}
+	packages := []string{"clock", "quorum", "redlock", "internal/access", "internal/members", "internal/node", "internal/node/connection",
+		"internal/node/nodeerr", "internal/node/schema", "internal/protocol", "internal/spread", "internal/textfile",
+		"internal/clientcheck", "internal/logqueue", "internal/parallel", "internal/repair",
+		"internal/spread/assign", "internal/supervision", "internal/timing"}
 	for line := range strings.Lines(out) {
 		module, path, _ := strings.Cut(strings.TrimSpace(line), " ")
 		if !slices.Contains(linkedModules, module) || module == ownModule && !slices.Contains(packages, strings.TrimPrefix(path, ownModule+"/")) {

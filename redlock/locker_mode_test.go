@@ -243,7 +243,8 @@ func TestPlainWarnings(t *testing.T) {
 			l, _ := nodes.process(t, plain, 0)
 			warning := must(l.Check(t.Context())).Nodes[0].Warning
 			advice := strings.Replace(warning, policy, "", 1)
-			if !strings.Contains(advice, "noeviction") || !strings.Contains(advice, "failover") || strings.Contains(advice, "volatile") || strings.Contains(advice, "Replicas") {
+			if !strings.Contains(advice, "noeviction") || !strings.Contains(advice, "failover") ||
+				strings.Contains(advice, "volatile") || strings.Contains(advice, "Replicas") {
 				t.Errorf("%s: got %q", policy, warning)
 			}
 		})

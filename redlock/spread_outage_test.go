@@ -61,7 +61,8 @@ func TestSpreadLogs(t *testing.T) {
 		}
 		leave()
 		_ = l.Close()
-		if got := text.String(); !strings.Contains(got, "key=other") || strings.Count(got, "key=t/") > 0 || !strings.Contains(got, "leases lost") || !strings.Contains(got, "not accepting new keys") {
+		if got := text.String(); !strings.Contains(got, "key=other") || strings.Count(got, "key=t/") > 0 ||
+			!strings.Contains(got, "leases lost") || !strings.Contains(got, "not accepting new keys") {
 			t.Errorf("logged:\n%s", got)
 		}
 	})

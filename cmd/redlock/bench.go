@@ -74,7 +74,8 @@ func (f *benchFlags) add(flags *pflag.FlagSet) {
 	flags.IntVar(&f.repeat, "repeat", 3, "`NUMBER` of runs for each row of a comparison; if given, also repeats a single setup")
 
 	flags.BoolVar(&cfg.Durable, "durable", false, "start durable nodes, with appendfsync always instead of everysec")
-	flags.IntVar(&cfg.Workers, "workers", 64, "`NUMBER` of goroutines that lock and unlock in each process; if omitted, --rate uses as many as it needs, up to "+report.Grouped(bench.MaxWorkers))
+	flags.IntVar(&cfg.Workers, "workers", 64,
+		"`NUMBER` of goroutines that lock and unlock in each process; if omitted, --rate uses as many as it needs, up to "+report.Grouped(bench.MaxWorkers))
 	flags.IntSliceVar(&f.callers, "callers", nil, "run once for each of these `NUMBERS` of workers (see below)")
 	flags.IntVar(&cfg.Processes, "processes", 1, "`NUMBER` of client processes")
 	flags.StringVar((*string)(&cfg.Keys), "keys", "distinct", "which `KEYS` to lock; see below")
@@ -92,7 +93,8 @@ func (f *benchFlags) add(flags *pflag.FlagSet) {
 
 	f.reach.add(flags, useThese)
 	group(flags, "Your Redis nodes", func(flags *pflag.FlagSet) {
-		flags.Var(&boundedFlag{&cfg.MaxTTL, 10 * time.Millisecond, time.Hour}, "max-ttl", "maximum TTL; must match your clients' Config.MaxTTL [$REDLOCK_MAX_TTL]")
+		flags.Var(&boundedFlag{&cfg.MaxTTL, 10 * time.Millisecond, time.Hour}, "max-ttl",
+			"maximum TTL; must match your clients' Config.MaxTTL [$REDLOCK_MAX_TTL]")
 		flags.StringVar(&cfg.Deployment, "deployment", "", "deployment `NAME`; must match your clients' Config.Deployment [$REDLOCK_DEPLOYMENT]")
 	})
 }

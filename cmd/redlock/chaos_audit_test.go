@@ -49,7 +49,8 @@ func TestCounter(t *testing.T) {
 			}
 		})
 	}
-	if instances.Wait(); counter != writes {
+	instances.Wait()
+	if counter != writes {
 		t.Error("updates were lost")
 	}
 }`})

@@ -82,7 +82,8 @@ func TestChaosCommandVerdicts(t *testing.T) {
 // A lock in another database is granted without a restart wait.
 func TestChaosOnAnotherDatabase(t *testing.T) {
 	needRedisServer(t)
-	wantChaos(t, exitUnknown, "The command succeeded", "no-faults", "--nodes", "process:1", "--", "sh", "-c", "redlock run -a redis://$REDLOCK_ADDRS/15 k -- true")
+	wantChaos(t, exitUnknown, "The command succeeded", "no-faults", "--nodes", "process:1",
+		"--", "sh", "-c", "redlock run -a redis://$REDLOCK_ADDRS/15 k -- true")
 }
 
 // Chaos restores the user's node despite a second signal, and names it if a third makes it give up.
@@ -98,7 +99,8 @@ func TestChaosRestoresOwnNodes(t *testing.T) {
 			defer bed.Close()
 			// The test kills and starts the node itself, when the commands ask for it.
 			dir, server := t.TempDir(), bed.Nodes()[0]
-			r := startChaos(t, dir, "redlock chaos --max-ttl 2s --duration 5m --fault kill:1@0s --kill-cmd 'touch kill' --start-cmd 'touch start' --addr "+server.Addr())
+			r := startChaos(t, dir,
+				"redlock chaos --max-ttl 2s --duration 5m --fault kill:1@0s --kill-cmd 'touch kill' --start-cmd 'touch start' --addr "+server.Addr())
 			obey := func(file string, do func(context.Context) error) {
 				for deadline := time.Now().Add(time.Minute); os.Remove(filepath.Join(dir, file)) != nil; time.Sleep(20 * time.Millisecond) {
 					if time.Now().After(deadline) {
@@ -264,7 +266,8 @@ func TestChaosHolderVerdicts(t *testing.T) {
 		"untested kind": {"--fault cut:holder@0s+5s", rivals + untilEvent + "redlock run b -- sleep 3", "end of cut", exitUnknown, `"b" went untested`},
 		"narrowed":      {"--fault cut:holder@0s+5s --key a", rivals + untilEvent + "redlock run b -- sleep 3", "end of cut", exitPass, "1 fault"},
 		"no such key":   {"paused-holder --key c", holder + untilEvent, "first lock", exitUnknown, `no key matches --key "c". The command locked "a"`},
-		"waited for":    {"--fault kill:holder@0s", "redlock run a -- sleep 300 || exit", "kill: process", exitUnknown, "a process that the command was waiting for"},
+		"waited for": {"--fault kill:holder@0s", "redlock run a -- sleep 300 || exit",
+			"kill: process", exitUnknown, "a process that the command was waiting for"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

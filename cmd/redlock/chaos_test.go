@@ -62,7 +62,8 @@ func TestVerdictText(t *testing.T) {
 	h := history.History{Nodes: 3, Searches: []history.Search{{Node: 1, Error: strings.Repeat("no answer ", 20)}}}
 	text := verdictText(&chaos.Report{Verdict: h.Check(), Conclusion: "4 of 4 checks failed."}, palette{})
 	fits(t, text)
-	if !regexp.MustCompile("  FAIL  no key was left on any node +0\n        node 1 could not be searched: no answer").MatchString(text) || !strings.Contains(text, "\nFAIL  4 of 4 checks") {
+	if !regexp.MustCompile("  FAIL  no key was left on any node +0\n        node 1 could not be searched: no answer").MatchString(text) ||
+		!strings.Contains(text, "\nFAIL  4 of 4 checks") {
 		t.Errorf("got:\n%s", text)
 	}
 }

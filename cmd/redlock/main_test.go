@@ -159,7 +159,8 @@ func TestRefusedPasswords(t *testing.T) {
 			if c.env[0] != "" {
 				t.Setenv(c.env[0], c.env[1])
 			}
-			for _, verb := range [][]string{{"run", "-n", "k", "--", "true"}, {"status", "k"}, {"status", "k", "--json"}, {"doctor", "--json"}, {"init"}, {"init", "--json"}} {
+			for _, verb := range [][]string{{"run", "-n", "k", "--", "true"}, {"status", "k"},
+				{"status", "k", "--json"}, {"doctor", "--json"}, {"init"}, {"init", "--json"}} {
 				code, text := output(t, t.Context(), slices.Insert(verb, 1, c.flags...)...)
 				if code == exitPass || !strings.Contains(text, c.says) {
 					t.Errorf("%v: got exit code %d and %q, want a failure that says %q", verb, code, text, c.says)

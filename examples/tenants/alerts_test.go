@@ -67,14 +67,16 @@ func (c *cluster) monitor(minute time.Duration, targets map[string]string) monit
 		minutes := count * map[byte]float64{'s': 1.0 / 60, 'm': 1, 'h': 60, 'd': 24 * 60}[text[len(text)-1]]
 		return fmt.Sprintf("%s%.0fms", text[:digits], minutes*float64(minute.Milliseconds()))
 	})
-	config := fmt.Sprintf("global: {scrape_interval: %[1]dms, evaluation_interval: %[1]dms}\nrule_files: [alerts.yml]\nscrape_configs:\n", minute.Milliseconds())
+	config := fmt.Sprintf("global: {scrape_interval: %[1]dms, evaluation_interval: %[1]dms}\nrule_files: [alerts.yml]\nscrape_configs:\n",
+		minute.Milliseconds())
 	for job, addr := range targets {
 		config += fmt.Sprintf("  - {job_name: %s, static_configs: [{targets: [%q]}]}\n", job, addr)
 	}
 	m, dir := monitor{c.t, testutil.FreeAddr(c.t)}, c.t.TempDir()
 	must(c.t, os.WriteFile(filepath.Join(dir, "alerts.yml"), []byte(scaled), 0o600))
 	must(c.t, os.WriteFile(filepath.Join(dir, "prometheus.yml"), []byte(config), 0o600))
-	c.start("prometheus", "--config.file", filepath.Join(dir, "prometheus.yml"), "--storage.tsdb.path", filepath.Join(dir, "data"), "--web.listen-address", m.addr)
+	c.start("prometheus", "--config.file", filepath.Join(dir, "prometheus.yml"),
+		"--storage.tsdb.path", filepath.Join(dir, "data"), "--web.listen-address", m.addr)
 	return m
 }
 

@@ -49,7 +49,8 @@ func main() {
 	flag.DurationVar(&o.length, "turn", defaultLength, "how long to measure each run; use -rounds 2 -turn 300ms for a quick check")
 	flag.StringVar(&o.checkout, "write", "", "write docs/benchmarks.md and the results into this `checkout`; default: both on stdout")
 	flag.StringVar(&o.save, "save", "", "save results in this `file`; workloads that are not measured keep their saved results")
-	flag.StringVar(&o.profile, "profile", "", "write a CPU profile of each run of this library into this `directory`; for Spread, one for each stage, and the log")
+	flag.StringVar(&o.profile, "profile", "",
+		"write a CPU profile of each run of this library into this `directory`; for Spread, one for each stage, and the log")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()

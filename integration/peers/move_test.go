@@ -43,7 +43,9 @@ var moveMaxTTL = flag.Duration("move-max-ttl", 11*time.Second, "MaxTTL of the no
 
 // These two functions also appear on that page.
 
-func withBothLocks(ctx context.Context, rs *redsync.Redsync, locker *redlock.Locker, oldKey, key string, d time.Duration, work func(context.Context) error) error {
+func withBothLocks(
+	ctx context.Context, rs *redsync.Redsync, locker *redlock.Locker, oldKey, key string, d time.Duration, work func(context.Context) error,
+) error {
 	mutex := rs.NewMutex(oldKey, redsync.WithExpiry(d))
 	if err := mutex.LockContext(ctx); err != nil {
 		return err

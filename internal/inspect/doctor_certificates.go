@@ -40,7 +40,8 @@ func (found *findings) checkTLS(ctx context.Context, n *node.Node) {
 		return
 	}
 	if secure.InsecureSkipVerify { // The operator has asked for this, and some providers leave no choice.
-		found.add("tls", Note, "the node's certificate is not verified", "an attacker between the client and the node could grant the same lock twice", advice.Verify)
+		found.add("tls", Note, "the node's certificate is not verified",
+			"an attacker between the client and the node could grant the same lock twice", advice.Verify)
 	}
 
 	chain := n.Certificates(ctx)

@@ -17,7 +17,8 @@ import (
 
 // finish waits until the next nodes can form a quorum without the old ones.
 func (o *operator) finish(ctx context.Context, m *members.Members) error {
-	both := fmt.Sprintf("moving leases to the new nodes (%v); meanwhile, each lock needs a majority of both the old and the new nodes", o.names.list(m.Conf.Next))
+	both := fmt.Sprintf("moving leases to the new nodes (%v); meanwhile, each lock needs a majority of both the old and the new nodes",
+		o.names.list(m.Conf.Next))
 	if members.SameMembers(m.Conf.Nodes, m.Conf.Next) {
 		both = "waiting for every lease to pick up the new settings"
 	}

@@ -77,7 +77,8 @@ func TestDurableNodesThatForget(t *testing.T) {
 					t.Error("two holders")
 				}
 				d := all.operator(t, "abc", usual)
-				if got := findingsOf(t, d, "transactions"); c.finding && (len(got) != 2 || got[0].Level != Problem || got[0].Do != advice.RestoreDefaultUser.String()) {
+				if got := findingsOf(t, d, "transactions"); c.finding &&
+					(len(got) != 2 || got[0].Level != Problem || got[0].Do != advice.RestoreDefaultUser.String()) {
 					t.Errorf("got %+v", got)
 				}
 				_ = holder.Close()

@@ -48,7 +48,8 @@ func (i Info) plainWarnings() (all []*nodeerr.Error) {
 			"may evict locks when its memory is full (%.20s), which Plain mode cannot detect: only maxmemory-policy noeviction is safe", i.Evicts)})
 	}
 	if i.Replicas > 0 {
-		all = append(all, &nodeerr.Error{Code: nodeerr.HasReplicas, Text: "has replicas, and in Plain mode an unplanned failover can lose a lock that is still held"})
+		all = append(all,
+			&nodeerr.Error{Code: nodeerr.HasReplicas, Text: "has replicas, and in Plain mode an unplanned failover can lose a lock that is still held"})
 	}
 	return all
 }

@@ -188,7 +188,9 @@ func (l *link) writeLarge(c net.Conn, write func() (int, error), deadline time.T
 // transferSlowly runs a read or write that may outlast the timeout, which elapses at deadline. Meanwhile
 // the connector opens new connections, called candidates, in case only this one is broken. The transfer
 // fails with a timeout error once no holder can use the reply, or if a candidate answers first.
-func (l *link) transferSlowly(transfer func() (int, error), setDeadline func(time.Time) error, deadline time.Time, r connection.Incumbent) (count int, err error) {
+func (l *link) transferSlowly(
+	transfer func() (int, error), setDeadline func(time.Time) error, deadline time.Time, r connection.Incumbent,
+) (count int, err error) {
 	cfg := &l.node.cfg
 	_ = setDeadline(deadline.Add(max(0, cfg.MaxReplyWait-cfg.Timeout)))
 	done := make(chan struct{})

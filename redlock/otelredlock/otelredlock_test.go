@@ -49,7 +49,8 @@ func observe(t *testing.T, test func(t *testing.T, o *observed), options ...otel
 	synctest.Test(t, func(t *testing.T) {
 		o := &observed{Nodes: redlocktest.Start(t, 3), t: t, metrics: metric.NewManualReader(), spans: tracetest.NewSpanRecorder()}
 		o.tracers = trace.NewTracerProvider(trace.WithSpanProcessor(o.spans))
-		options = append(options, otelredlock.WithTracerProvider(o.tracers), otelredlock.WithMeterProvider(metric.NewMeterProvider(metric.WithReader(o.metrics))))
+		options = append(options, otelredlock.WithTracerProvider(o.tracers),
+			otelredlock.WithMeterProvider(metric.NewMeterProvider(metric.WithReader(o.metrics))))
 		o.cfg = redlock.Config{Observer: otelredlock.Observer(options...), Logger: slog.New(slog.DiscardHandler)}
 		test(t, o)
 	})
@@ -333,7 +334,8 @@ func TestSpans(t *testing.T) {
 		} {
 			s := spans[i]
 			took, why := s.EndTime().Sub(s.StartTime()), s.Status()
-			if s.Name() != want.name || took != want.took || len(s.Events()) != want.events || !strings.HasPrefix(why.Description, want.status) || (why.Code == codes.Error) != (want.status != "") {
+			if s.Name() != want.name || took != want.took || len(s.Events()) != want.events ||
+				!strings.HasPrefix(why.Description, want.status) || (why.Code == codes.Error) != (want.status != "") {
 				t.Errorf("span %d: got %s of %v with the events %v and %v, want %+v", i, s.Name(), took, s.Events(), why, want)
 			}
 			if i > 0 && s.Parent().SpanID() != parent.SpanContext().SpanID() {

@@ -68,7 +68,8 @@ func TestTradeoffsParse(t *testing.T) {
 
 // Whatever lines the file has, no cell is excused without a revision and a reason.
 func TestTradeoffsNeedAReason(t *testing.T) {
-	lines := []string{"since abc", "since", "reason Why.", "reason", "cells .", "cells (", "cells", "limit 1s", "limit 5% 2", "limit %", "limit", "# comment", "", "other", "since abc\r"}
+	lines := []string{"since abc", "since", "reason Why.", "reason", "cells .", "cells (", "cells",
+		"limit 1s", "limit 5% 2", "limit %", "limit", "# comment", "", "other", "since abc\r"}
 	random := rand.New(rand.NewPCG(1, 2))
 	for range 2000 {
 		text := ""

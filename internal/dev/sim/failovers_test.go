@@ -50,7 +50,8 @@ func TestFailovers(t *testing.T) {
 		failovers.check(t, *seed+s, &total)
 	}
 	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d tickets, %d lost leases, %d faults, %d promotions, %d changes of Replicas, %d promises broken; history %s",
-		simulations, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.longKeys, total.lost, total.faults, total.promotions, total.changes, len(total.problems), total.digest)
+		simulations, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.longKeys,
+		total.lost, total.faults, total.promotions, total.changes, len(total.problems), total.digest)
 	for what, n := range map[string]int{"locks": total.locks, "tickets": total.longKeys, "promotions": total.promotions, "changes": total.changes} {
 		if n == 0 && simulations >= 50 && !t.Failed() {
 			t.Errorf("no %s in %d simulations: the test shows too little", what, simulations)

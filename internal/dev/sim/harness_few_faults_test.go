@@ -71,7 +71,8 @@ func (k kind) checkSmall(t *testing.T) {
 		k.check(t, s, &total)
 	}
 	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d lost leases, %d faults, %d late requests, %d tickets delivered twice, %d promises broken; history %s",
-		*seeds, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.lost, total.faults, total.late, total.twice, len(total.problems), total.digest)
+		*seeds, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks,
+		total.lost, total.faults, total.late, total.twice, len(total.problems), total.digest)
 	if k.name == "Calls" {
 		total.checkEarlyWrites(t)
 	}

@@ -90,7 +90,8 @@ type simulation struct {
 
 // newSimulation generates a random simulation. It must be called inside a synctest bubble.
 func newSimulation(t *testing.T, seed uint64) *simulation {
-	w := &simulation{t: t, seed: seed, start: time.Now(), plain: seed%6 == 0, forgets: seed%2 == 1, misled: seed%4 == 0 && seed%6 > 0, forces: seed%5 < 2, moves: seed%6 > 0 && seed%7%3 == 1}
+	w := &simulation{t: t, seed: seed, start: time.Now(), plain: seed%6 == 0, forgets: seed%2 == 1,
+		misled: seed%4 == 0 && seed%6 > 0, forces: seed%5 < 2, moves: seed%6 > 0 && seed%7%3 == 1}
 	// Plain mode does not detect data loss, so its seeds are among those that lose none.
 	w.reads = !w.plain && seed%11 < 3
 	w.spreads = !w.plain && seed%13%4 == 3

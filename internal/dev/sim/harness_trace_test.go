@@ -173,7 +173,8 @@ func (k kind) check(t *testing.T, seed uint64, total *tally) {
 
 // again returns instructions for rerunning the simulation for a seed.
 func (k kind) again(seed uint64) string {
-	text := fmt.Sprintf("again: make sim TEST=%s SEED=%d SEEDS=1 ORDER=%d\nwith KEY=NAME, it prints the faults, and what happened to that key", k.name, seed, *order)
+	text := fmt.Sprintf("again: make sim TEST=%s SEED=%d SEEDS=1 ORDER=%d\nwith KEY=NAME, it prints the faults, and what happened to that key",
+		k.name, seed, *order)
 	if k.name == "Terms" {
 		text = strings.Replace(text, "SEEDS=1", "TERMS=1", 1)
 	}

@@ -215,7 +215,8 @@ func (s *site) audit() {
 		}
 		have := k.showing(s.given, anyValue)
 		if lack := except(among(k.exact, s.given), have); len(lack) > 0 || !isMajority(have, s.given) {
-			s.broken("nodes keep tickets and finished jobs: %s is on %s of %s, and must be on a majority and on %s", k.key, names(have), names(s.given), names(k.exact))
+			s.broken("nodes keep tickets and finished jobs: %s is on %s of %s, and must be on a majority and on %s",
+				k.key, names(have), names(s.given), names(k.exact))
 		}
 	}
 }

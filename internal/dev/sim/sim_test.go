@@ -84,9 +84,11 @@ func TestSim(t *testing.T) {
 	}
 	took := time.Since(began)
 	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d readers beside others, %d new owners by Spread, %d refusals, %d lost leases, %d faults, %d promotions, %d repointed addresses, %d leases ended by force, %d changes of the nodes, %d promises broken; history %s",
-		*seeds, *seed, total.simulated.Hours(), took.Round(time.Second/10), total.locks, total.readers, total.moved, total.refusals, total.lost, total.faults, total.promotions, total.repointed, total.forced, total.changes, len(total.problems), total.digest)
+		*seeds, *seed, total.simulated.Hours(), took.Round(time.Second/10), total.locks, total.readers, total.moved, total.refusals, total.lost,
+		total.faults, total.promotions, total.repointed, total.forced, total.changes, len(total.problems), total.digest)
 	total.checkEarlyWrites(t)
-	for what, n := range map[string]int{"locks": total.locks, "refusals": total.refusals, "lost leases": total.lost, "faults": total.faults, "forced": total.forced, "changes": total.changes, "tickets that worked after a failure": total.retried} {
+	for what, n := range map[string]int{"locks": total.locks, "refusals": total.refusals, "lost leases": total.lost, "faults": total.faults,
+		"forced": total.forced, "changes": total.changes, "tickets that worked after a failure": total.retried} {
 		if n == 0 && *seeds > 3 && !t.Failed() {
 			t.Errorf("%d %s in %d simulations: the test shows too little", n, what, *seeds)
 		}
@@ -102,7 +104,8 @@ func TestProcedures(t *testing.T) {
 		operations.check(t, n, &total)
 	}
 	t.Logf("%d simulations from seed %d, %.1f simulated hours in %v: %d locks, %d tickets and jobs, %d of them lost in doubt, %d tickets delivered twice, %d late requests, %d faults, %d changes of the list, %d promises broken; history %s",
-		*seeds, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.longKeys, total.doubts, total.twice, total.late, total.faults, total.changes, len(total.problems), total.digest)
+		*seeds, *seed, total.simulated.Hours(), time.Since(began).Round(time.Second/10), total.locks, total.longKeys,
+		total.doubts, total.twice, total.late, total.faults, total.changes, len(total.problems), total.digest)
 	for _, seen := range []struct {
 		what               string
 		count, simulations int // count must be nonzero after this many simulations

@@ -56,14 +56,16 @@ var (
 // These say how to move the locks. One of them follows every piece of advice whose [Do.Moves] is true.
 var (
 	ByNodesSet        = change("change the nodes with redlock nodes set before you change any client's addresses" + see(changeNodes))
-	ByStoppingClients = change("stop all clients before you change their addresses, because old and new clients would not exclude each other" + see(switchClients))
+	ByStoppingClients = change("stop all clients before you change their addresses, because old and new clients would not exclude each other" +
+		see(switchClients))
 )
 
 // Advice about the clients' addresses, mode and settings.
 var (
 	UseListedNodes = change("give all clients the addresses that redlock nodes prints; listing another server does not make it a node, so to add one, run redlock nodes set" +
 		see(changeNodes))
-	UseClusterAddress = change("stop any Plain clients of this address, then use a single address for the cluster: redis://HOST:PORT?cluster=true" + see(switchClients))
+	UseClusterAddress = change("stop any Plain clients of this address, then use a single address for the cluster: redis://HOST:PORT?cluster=true" +
+		see(switchClients))
 	// UseOneDatabase takes the number of the other database.
 	UseOneDatabase = change("if all your clients use database %v, run doctor with their address; if that is a separate deployment, leave it alone; " +
 		"otherwise, stop its clients, and restart them with this database" + see(switchClients) +
@@ -76,7 +78,8 @@ var (
 	// RaiseMaxTTL takes the nodes' MaxTTL.
 	RaiseMaxTTL = change("set MaxTTL to %v on all clients")
 	// LowerMaxTTL takes a MaxTTL and its restart wait.
-	LowerMaxTTL = change("if no client needs a TTL above %v, redlock nodes set --max-ttl %[1]v shortens the wait to %v" + see("Change MaxTTL or the deployment's name"))
+	LowerMaxTTL = change("if no client needs a TTL above %v, redlock nodes set --max-ttl %[1]v shortens the wait to %v" +
+		see("Change MaxTTL or the deployment's name"))
 )
 
 // Advice about starting and stopping servers.
@@ -84,12 +87,14 @@ var (
 	StartClient = change("if your clients use Plain mode, pass --plain and their addresses; " +
 		"if they use Fenced mode elsewhere, do not lock here: use their addresses and database, and add any new node with redlock nodes set; " +
 		"otherwise, start a client, or run redlock init if no client has ever held a lock at these addresses")
-	StartOthers   = change("start the other nodes and make sure that they accept writes, even if some have to start empty" + see("When no majority of the nodes is left"))
+	StartOthers = change("start the other nodes and make sure that they accept writes, even if some have to start empty" +
+		see("When no majority of the nodes is left"))
 	StopOldServer = change("stop the old server, and make the node's address lead to the new one for all clients" + see("Replace a machine"))
 	Restart       = change("restart only one node at a time, and only when doctor reports no problem" + see(restartNode))
-	RestartPlain  = change("restart only one node at a time, and keep it stopped for 1.2 times the longest TTL, expiry, Once duration or --at-least" + see(restartNode))
-	Upgrade       = change("upgrade Redis on one server at a time" + see(restartNode))
-	CorrectClock  = change("have a time service slew the wrong clock, and never step it, because a step makes held keys expire" + see("Correct a clock"))
+	RestartPlain  = change("restart only one node at a time, and keep it stopped for 1.2 times the longest TTL, expiry, Once duration or --at-least" +
+		see(restartNode))
+	Upgrade      = change("upgrade Redis on one server at a time" + see(restartNode))
+	CorrectClock = change("have a time service slew the wrong clock, and never step it, because a step makes held keys expire" + see("Correct a clock"))
 )
 
 // Advice about a server's settings and users.
@@ -100,9 +105,11 @@ var (
 		"; if your provider hides the run ID, never restart a node while clients are running")
 	RestoreDefaultUser = change("move any programs that use the default user to a user of their own, then turn it off and give it all permissions" +
 		see("Restore the default user's permissions"))
-	RestoreDurability = change("restore the setting with CONFIG SET and in redis.conf, or else clear the durable mark" + see("Make the nodes no longer durable"))
-	AddMemory         = change("raise maxmemory if the machine has memory to spare, or else add memory; locks need about 10 MB" + see(reconfigure))
-	KeepWriting       = change("if you monitor the snapshots in another way, run CONFIG SET stop-writes-on-bgsave-error no, and update redis.conf" + see(reconfigure))
+	RestoreDurability = change("restore the setting with CONFIG SET and in redis.conf, or else clear the durable mark" +
+		see("Make the nodes no longer durable"))
+	AddMemory   = change("raise maxmemory if the machine has memory to spare, or else add memory; locks need about 10 MB" + see(reconfigure))
+	KeepWriting = change("if you monitor the snapshots in another way, run CONFIG SET stop-writes-on-bgsave-error no, and update redis.conf" +
+		see(reconfigure))
 	SyncAtOnce        = setEverywhere("repl-diskless-sync-delay 0")
 	AllowMissingSlots = setEverywhere("cluster-require-full-coverage no")
 	PinReplicas       = setEverywhere("cluster-allow-replica-migration no")
@@ -120,7 +127,8 @@ var (
 	RestoreReplicas = change("restart the replicas that are down, and wait for their full sync; " +
 		"only if they are permanently gone and none was promoted, run redlock nodes set --replicas %v" + see(changeReplicas))
 	AddReplica = change("add a second replica, then run redlock nodes set --replicas 2" + see(changeReplicas))
-	AddZone    = change("add a second replica to each shard, so that it has a server in each of three zones, then run redlock nodes set --replicas 2" + see(changeReplicas) +
+	AddZone    = change("add a second replica to each shard, so that it has a server in each of three zones, then run redlock nodes set --replicas 2" +
+		see(changeReplicas) +
 		"; if a zone is already lost and you cannot wait for it" + thenSee("Recover a one-replica cluster from a lost zone"))
 	SeparateSlots = change("use at least three shards, and keep slots 5382, 10864 and 16340 on different ones" + see("Move a slot to another shard"))
 	// MoveMasterBack takes the address of a replica.
@@ -136,9 +144,11 @@ var (
 	// DetectSooner takes a TTL, and a number of milliseconds.
 	DetectSooner = change("unless all your TTLs are at least %v, or your network is unreliable, run SENTINEL SET NAME down-after-milliseconds %v on each Sentinel")
 	CopyUser     = change("copy the master's rules for this user with ACL SETUSER, and update redis.conf" + see(reconfigure))
-	CopyLimits   = change("give it the master's maxmemory, maxmemory-policy and min-replicas-to-write with CONFIG SET, and update redis.conf" + see(reconfigure))
+	CopyLimits   = change("give it the master's maxmemory, maxmemory-policy and min-replicas-to-write with CONFIG SET, and update redis.conf" +
+		see(reconfigure))
 	// FixReplicaLogin takes the addresses of the replica and the master.
-	FixReplicaLogin  = change("correct masteruser and masterauth on %v with CONFIG SET, or the user on %v with ACL SETUSER, and update redis.conf" + see(reconfigure))
+	FixReplicaLogin = change("correct masteruser and masterauth on %v with CONFIG SET, or the user on %v with ACL SETUSER, and update redis.conf" +
+		see(reconfigure))
 	FixSentinelLogin = change("check the user on the first; then set sentinel-user and sentinel-pass on the second with SENTINEL CONFIG SET, " +
 		"even if they are correct, so that it reconnects")
 	RaisePriority   = change("raise replica-priority on the master and at least one replica with CONFIG SET, and update redis.conf" + see(reconfigure))

@@ -57,9 +57,11 @@ func (s Survey) CheckSettled() error {
 		case v.Master.Has("failover_in_progress"):
 			return fmt.Errorf("the Sentinel at %s has a failover in progress", v.Addr)
 		case v.Master.Addr() != first.Master.Addr():
-			return fmt.Errorf("the Sentinel at %s reports %s as the master, but the one at %s reports %s", first.Addr, first.Master.Addr(), v.Addr, v.Master.Addr())
+			return fmt.Errorf("the Sentinel at %s reports %s as the master, but the one at %s reports %s",
+				first.Addr, first.Master.Addr(), v.Addr, v.Master.Addr())
 		case !v.Master.Reachable():
-			return fmt.Errorf("the Sentinel at %s cannot reach the master %s: if this persists although the master is running, %s", v.Addr, v.Master.Addr(), advice.CheckSentinelAuth)
+			return fmt.Errorf("the Sentinel at %s cannot reach the master %s: if this persists although the master is running, %s",
+				v.Addr, v.Master.Addr(), advice.CheckSentinelAuth)
 		}
 		for _, replica := range v.Replicas {
 			if replica["role-reported"] == "master" && isAlive(replica) {

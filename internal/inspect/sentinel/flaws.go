@@ -263,7 +263,8 @@ func (s *Server) checkClients(master *Server) *Flaw {
 			why = "may not run scripts on the library's keys"
 		}
 		if isKnown && why != "" && master.mayLock(master.users[name]) {
-			return &Flaw{Text: fmt.Sprintf("the master's clients could not lock on %s, where the user %q %s", s.Addr, name, why), Fix: advice.CopyUser, Successor: s}
+			return &Flaw{Text: fmt.Sprintf("the master's clients could not lock on %s, where the user %q %s", s.Addr, name, why),
+				Fix: advice.CopyUser, Successor: s}
 		}
 	}
 	return nil
@@ -325,7 +326,8 @@ func (s *Server) checkPromotion() *Flaw {
 			needed = []string{"slaveof", "info"}
 		}
 		if lacks := s.lacks(u, needed...); u.flags != nil && lacks != "" {
-			return &Flaw{Text: fmt.Sprintf("Sentinel cannot promote %s, because the user %q lacks %s there", s.Addr, name, lacks), Fix: advice.Grant, Successor: s}
+			return &Flaw{Text: fmt.Sprintf("Sentinel cannot promote %s, because the user %q lacks %s there", s.Addr, name, lacks),
+				Fix: advice.Grant, Successor: s}
 		}
 	}
 	return nil
@@ -405,7 +407,8 @@ func (s *Server) checkReplication(master *Server) *Flaw {
 			Fix:  advice.FixReplicaLogin.With(s.Addr, master.Addr),
 		}
 	case isKnown && lacks != "":
-		return &Flaw{Text: fmt.Sprintf("the other servers cannot replicate from %s, because the user %q lacks %s there", master.Addr, name, lacks), Fix: advice.Grant}
+		return &Flaw{Text: fmt.Sprintf("the other servers cannot replicate from %s, because the user %q lacks %s there", master.Addr, name, lacks),
+			Fix: advice.Grant}
 	}
 	return nil
 }
@@ -426,7 +429,8 @@ func (g Snapshot) CheckStranded(s *Server) error {
 	case flaw != nil && (isReplaced || flaw.Fix == advice.Grant):
 		return flaw
 	case isReplaced:
-		return fmt.Errorf("the server has not synced from its successor %s, which has too few replicas to grant locks: if this persists, run redlock doctor", g.Servers[0].Addr)
+		return fmt.Errorf("the server has not synced from its successor %s, which has too few replicas to grant locks: if this persists, run redlock doctor",
+			g.Servers[0].Addr)
 	}
 	return nil
 }

@@ -157,8 +157,10 @@ func TestOverdueLocksCount(t *testing.T) {
 			r.finish(duration)
 			near := func(got, want float64) bool { return math.Abs(got-want) <= 0.02*want }
 			due := milliseconds(duration) // one per millisecond
-			if err != nil || !near(float64(r.Lock.count()), due) || !near(float64(r.Locks), due/2) || !near(r.Lock.at(75), due/4) || !near(r.Lock.at(100), due/2) {
-				t.Errorf("%v: got %d locks, %d latencies, a p75 of %v ms and a maximum of %v ms; %v", duration, r.Locks, r.Lock.count(), r.Lock.at(75), r.Lock.at(100), err)
+			if err != nil || !near(float64(r.Lock.count()), due) || !near(float64(r.Locks), due/2) ||
+				!near(r.Lock.at(75), due/4) || !near(r.Lock.at(100), due/2) {
+				t.Errorf("%v: got %d locks, %d latencies, a p75 of %v ms and a maximum of %v ms; %v",
+					duration, r.Locks, r.Lock.count(), r.Lock.at(75), r.Lock.at(100), err)
 			}
 			if want := max(0, due/2-1000); !near(float64(r.Unfinished), want) {
 				t.Errorf("%v: got %d unfinished locks, want %v", duration, r.Unfinished, want)
@@ -272,7 +274,8 @@ func TestRun(t *testing.T) {
 	commands <- exec.Command("sh", "-c", "echo no memory >&2; exit 3")
 	cfg.Worker = func() *exec.Cmd { return <-commands }
 	_, err = Run(t.Context(), cfg)
-	if left, failed := nodes.Nodes()[0].RemoveKeys(t.Context(), "bench/"); err == nil || failed != nil || len(left) > 0 || !strings.Contains(err.Error(), "no memory") {
+	if left, failed := nodes.Nodes()[0].RemoveKeys(t.Context(), "bench/"); err == nil ||
+		failed != nil || len(left) > 0 || !strings.Contains(err.Error(), "no memory") {
 		t.Errorf("got %v, and %q are left, %v; want the reason, and no key", err, left, failed)
 	}
 	client := redis.NewClient(&redis.Options{Addr: nodes.Addrs()[0]})

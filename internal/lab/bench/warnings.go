@@ -122,7 +122,8 @@ func (r *Result) describeShortfall() string {
 	case due-float64(r.Locks) > tolerance:
 		return fmt.Sprintf("Only %s of the %s locks that were due were completed.", report.Grouped(r.Locks), report.Grouped(due))
 	case r.Unfinished > 0:
-		return fmt.Sprintf("When the run ended, %s had been waiting for more than %v, so the true latency may be higher.", report.Count(r.Unfinished, "call"), unfinishedAfter)
+		return fmt.Sprintf("When the run ended, %s had been waiting for more than %v, so the true latency may be higher.",
+			report.Count(r.Unfinished, "call"), unfinishedAfter)
 	}
 	return ""
 }
@@ -138,7 +139,8 @@ func (r *Result) describeFailures() string {
 	if failed == 0 {
 		return ""
 	}
-	return fmt.Sprintf("%s to the nodes failed. Most common reason (%s): %s", report.Count(failed, "request"), report.Grouped(r.CommonFailure.Count), r.CommonFailure.Reason)
+	return fmt.Sprintf("%s to the nodes failed. Most common reason (%s): %s", report.Count(failed, "request"),
+		report.Grouped(r.CommonFailure.Count), r.CommonFailure.Reason)
 }
 
 // describeTimeouts reports if the nodes' replies often came too late to count, which is not an error of theirs.
@@ -146,7 +148,8 @@ func (r *Result) describeTimeouts() string {
 	if r.majorityReply(90) < milliseconds(redlock.DefaultNodeTimeout) {
 		return ""
 	}
-	return fmt.Sprintf("Over 10%% of the nodes' replies took longer than the NodeTimeout of %v, so the latency may include retries.", redlock.DefaultNodeTimeout)
+	return fmt.Sprintf("Over 10%% of the nodes' replies took longer than the NodeTimeout of %v, so the latency may include retries.",
+		redlock.DefaultNodeTimeout)
 }
 
 // repeatedWarnings returns the warnings of the runs that r stands for. To keep the list short, it quotes

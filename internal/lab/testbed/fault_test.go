@@ -420,7 +420,8 @@ func TestAttach(t *testing.T) {
 		t.Fatal(err)
 	}
 	for fault, want := range map[string]string{
-		"flush:1@0s": "started for this run", "nodes:1-2@0s": "started for this run", "pause:1@0s": "--docker-label", "kill:1@0s": "--kill-cmd", "cut:1@0s": "proxy",
+		"flush:1@0s": "started for this run", "nodes:1-2@0s": "started for this run",
+		"pause:1@0s": "--docker-label", "kill:1@0s": "--kill-cmd", "cut:1@0s": "proxy",
 	} {
 		if _, err := c.Plan(parse(t, fault), time.Second, 1); !errors.Is(err, ErrUnsupported) || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want %s", fault, err, want)

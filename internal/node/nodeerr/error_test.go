@@ -20,9 +20,12 @@ func TestExplainScriptErrors(t *testing.T) {
 		version, reply, want string
 		permanent            bool
 	}{
-		{"Redis 6.2", before + "@user_script: 1: The user executing the script can't run this command", "The user executing the script can't run this command" + advice, true},
-		{"Redis 7.0", "ERR The user executing the script can't run this command" + behind, "ERR The user executing the script can't run this command" + advice, true},
-		{"Redis 7.2", "ERR ACL failure in script: No permissions to access a channel" + behind, "ERR ACL failure in script: No permissions to access a channel" + advice, true},
+		{"Redis 6.2", before + "@user_script: 1: The user executing the script can't run this command",
+			"The user executing the script can't run this command" + advice, true},
+		{"Redis 7.0", "ERR The user executing the script can't run this command" + behind,
+			"ERR The user executing the script can't run this command" + advice, true},
+		{"Redis 7.2", "ERR ACL failure in script: No permissions to access a channel" + behind,
+			"ERR ACL failure in script: No permissions to access a channel" + advice, true},
 		{"Redis 6.2", before + "WRONGTYPE Operation against a key", "WRONGTYPE Operation against a key", true},
 		{"Redis 7.0", "WRONGTYPE Operation against a key" + behind, "WRONGTYPE Operation against a key", true},
 		{"Valkey 9.1", "OOM command not allowed script: on @user_script:12.", "OOM command not allowed", false},

@@ -112,7 +112,8 @@ func (r *Reader) arguments(s Settings, u Update, text string) []any {
 		u.Nodes = rand.Text()
 	}
 
-	settings := fmt.Sprintf("%d %d %s %d %d %s %s", s.MaxTTL.Milliseconds(), s.Nodes, cmp.Or(s.Deployment, "-"), storesSettings, s.Replicas, u.Unsaved, u.UnsavedFrom)
+	settings := fmt.Sprintf("%d %d %s %d %d %s %s", s.MaxTTL.Milliseconds(), s.Nodes,
+		cmp.Or(s.Deployment, "-"), storesSettings, s.Replicas, u.Unsaved, u.UnsavedFrom)
 	settings = u.Servers.argument() + settings
 	if u.Databases != "" {
 		settings = "databases " + u.Databases + " " + settings

@@ -6,6 +6,7 @@ import (
 	"io"
 	"log/slog"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/quorumlock/quorumlock/internal/access"
@@ -69,7 +70,7 @@ func (n *notice) describe(message string, values map[string]string) (_ noticeLev
 		return tlsNotice, wrapped("connected to %s without TLS, so any password is sent in clear text: "+
 			"give every node its own rediss:// address", values["node"])
 	case message == members.Unverified:
-		return tlsNotice, wrapped("connected to %s without verifying its TLS certificate: "+
+		return tlsNotice, wrapped("connected to %s with weaker TLS verification than other nodes have: "+
 			"give every node its own rediss:// address and CA", values["node"])
 
 	case message == members.FewerReplicas:
@@ -87,6 +88,8 @@ func (n *notice) describe(message string, values map[string]string) (_ noticeLev
 	case message == members.ShortMaxTTL:
 		return lockNotice, fmt.Sprintf("%s, %s: set --max-ttl or REDLOCK_MAX_TTL\n", message, values["nodes"])
 
+	case message == members.Misplaced:
+		return routineNotice, wrapped("%s", strings.TrimPrefix(message, "redlock: "))
 	case message == members.FellBack:
 		return routineNotice, wrapped("using %s instead of %s", values["using"], values["node"])
 	case message == members.Outdated && values["using"] != "":

@@ -53,6 +53,7 @@ func TestQuietKeepsWarningsOfRisks(t *testing.T) {
 		members.TwoServers:      true,
 		members.ShortMaxTTL:     true,
 		members.Outdated:        false,
+		members.Misplaced:       false,
 		members.FellBack:        false,
 	} {
 		for level, want := range map[noticeLevel]bool{routineNotice: true, lockNotice: isRisk} {

@@ -126,7 +126,10 @@ func (s swaps) remedy(vacated string, m *members.Members, endpoints []endpoint, 
 
 	// A server that doctor cannot read may complete a majority, so nothing is deleted until all have been read.
 	isUnread := func(e endpoint) bool { return e.err != nil && slices.Contains(all, e.addr) }
+	isOmitted := func(e endpoint) bool { return !e.isGiven() && slices.Contains(all, e.addr) }
 	switch {
+	case slices.ContainsFunc(endpoints, isOmitted) && !m.Rule.Won(intact): // A moved server is found only at a given address.
+		return advice.GiveAllAddrs.With(strings.Join(all, ","))
 	case m.Rule.Won(intact):
 		return advice.RelistSwapped.With(vacated, strings.Join(unmoved, ","), strings.Join(all, ","))
 	case slices.ContainsFunc(endpoints, isUnread):

@@ -45,10 +45,11 @@ func TestAdviceForSwappedAddresses(t *testing.T) {
 	lists := regexp.MustCompile(`nodes set (\S+) and then redlock nodes set (\S+) `)
 	for name, c := range map[string]struct {
 		hosts, order, lost, vacated string
+		losesLeases                 bool // the fault itself does, so the holder starts afterward
 	}{
-		"two swap":       {"abc", "bac", "a", "b"},
-		"three rotate":   {"abc", "bca", "a", "c"},
-		"two pairs swap": {"abcde", "badce", "ac", "bd"},
+		"two swap":       {"abc", "bac", "a", "b", false},
+		"three rotate":   {"abc", "bca", "a", "c", true},
+		"two pairs swap": {"abcde", "badce", "ac", "bd", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			onNetwork(t, c.hosts, "", func(n *network) {
@@ -62,6 +63,9 @@ func TestAdviceForSwappedAddresses(t *testing.T) {
 				}
 				n.rearrange(c.hosts, c.order)
 				time.Sleep(2 * redlock.DefaultMaxTTL)
+				if c.losesLeases {
+					held = testutil.Lock(n.T, n.client(c.hosts), "held")
+				}
 
 				found := n.open(c.hosts).Diagnose(n.Context())
 				if got := linesOf(found); !slices.Equal(got, addrs(c.hosts)) {
@@ -205,6 +209,23 @@ func TestSwapBesideAServerThatIsDown(t *testing.T) {
 		if !slices.ContainsFunc(found, func(f Finding) bool { return f.Node == "b:6379" && f.Do == advice.StartOthers.String() }) {
 			n.Errorf("got %+v", found)
 		}
+	})
+}
+
+// A majority has its data, but doctor was not given the address of a moved server. It must not advise deleting anything.
+func TestSwapWithAPartialList(t *testing.T) {
+	onNetwork(t, "abc", "", func(n *network) {
+		n.servers['c'].Restart(true)
+		n.rearrange("abc", "bac")
+
+		want := advice.GiveAllAddrs.With(strings.Join(addrs("abc"), ",")).String()
+		for _, given := range []string{"a", "ac"} {
+			found := n.open(given).Diagnose(n.Context()).Findings
+			if !slices.ContainsFunc(found, func(f Finding) bool { return f.Node == "b:6379" && f.Do == want }) {
+				n.Errorf("given %q, got %+v", given, found)
+			}
+		}
+		n.followAdvice("abc")
 	})
 }
 

@@ -16,7 +16,7 @@ import (
 // optionsFor returns the options for connecting to addrs[0]. Any other addresses belong to the same member.
 //
 // The credentials, TLS settings and Dialer are those that the client was given for that server. What it was not
-// given comes from the first given node, and so does the database.
+// given comes from the first given node, and so does the database. TLS settings are inherited as a whole.
 func (g *Group) optionsFor(addrs ...string) *redis.Options {
 	first, own := g.given[0], g.givenAt(addrs...)
 	if own == nil {
@@ -49,20 +49,24 @@ func (g *Group) givenAt(addrs ...string) *redis.Options {
 	return nil
 }
 
-// hasOwnTransport reports whether o says more about how to connect than it would inherit from first.
+// hasOwnTransport reports whether o says how to connect, and omits no kind of TLS setting that first has.
 func hasOwnTransport(o, first *redis.Options) bool {
-	if o.TLSConfig == nil {
-		return access.OwnDialer(o)
+	own, inherited := o.TLSConfig, withAddr(first, o.Addr).TLSConfig
+	if inherited == nil {
+		return own != nil || access.OwnDialer(o)
 	}
-	return first.TLSConfig == nil || !isDefaultTLS(o.TLSConfig)
+
+	omits := func(isSet func(*tls.Config) bool) bool { return isSet(inherited) && !isSet(own) }
+	return own != nil && !omits(setsTrust) && !omits(setsCertificate) && !omits(setsServerName)
 }
 
-// isDefaultTLS reports whether c is what a rediss:// address without parameters stands for.
-func isDefaultTLS(c *tls.Config) bool {
-	hasCertificate := c.Certificates != nil || c.GetClientCertificate != nil
-	changesVerification := c.RootCAs != nil || c.ServerName != "" || c.InsecureSkipVerify || hasOwnVerifier(c)
-	return !hasCertificate && !changesVerification
+func setsTrust(c *tls.Config) bool {
+	return c.RootCAs != nil || c.InsecureSkipVerify || hasOwnVerifier(c)
 }
+func setsCertificate(c *tls.Config) bool {
+	return c.Certificates != nil || c.GetClientCertificate != nil
+}
+func setsServerName(c *tls.Config) bool { return c.ServerName != "" }
 
 // withAddr returns a copy of o that connects to addr.
 func withAddr(o *redis.Options, addr string) *redis.Options {

@@ -22,6 +22,7 @@ func TestOptionsFor(t *testing.T) {
 		"rediss://:1@a?tls_server_name=x,redis://:4@d":                 ":4 db0 tls:x",
 		"rediss://:1@a?tls_server_name=x,rediss://d":                   ":1 db0 tls:x",
 		"rediss://:1@a?tls_server_name=x,rediss://d?tls_server_name=y": ":1 db0 tls:y",
+		"rediss://:1@a?skip_verify=true,rediss://d?tls_server_name=y":  ":1 db0 tls:",
 	} {
 		options, err := access.Options(access.Split(given), nil)
 		if err != nil {

@@ -18,6 +18,8 @@ var (
 		"DEL quorumlock:meta quorumlock:nodes on %v, in the nodes' database, and run doctor again" + see("Reset servers that have swapped addresses"))
 
 	SeeOthers = check("follow the advice for the other problems")
+	// GiveAllAddrs takes the addresses of all nodes.
+	GiveAllAddrs = check("run doctor again with the addresses of all nodes: %v")
 	// RestoreFromInside takes a node's stored address.
 	RestoreFromInside = check("run redlock doctor where %v can be reached, such as in a container on the servers' network, " +
 		"with the addresses that are used there")

@@ -64,8 +64,7 @@ func (s *site) renewPassword() {
 			s.reconnect()
 		},
 		func(st *step) {
-			st.run()
-			write(s.t, s.path("password"), password+"\n")
+			replacePasswordFile(st)
 			s.wantNewcomerLock()
 			s.reconnect()
 		},
@@ -146,7 +145,7 @@ func TestRenewAPasswordFromOddFiles(t *testing.T) {
 	write(t, s.path("admin-password"), "ADMIN-PASSWORD\r\n")
 	write(t, s.path("old"), "PASSWORD\r\n")
 	write(t, s.path("new"), "two words\r\n\r\n")
-	s.wantOutput(s.exits(1, s.commandsOf(renewPassword, 2)), "WRONGPASS")
+	s.wantOutput(s.exits(1, s.quote(s.commandsOf(renewPassword, 2), `.*NODE.*`), "NODE", node.cli()), "WRONGPASS")
 	s.follow(renewPassword, everywhere, replacePasswordFile, skipped, skipped, everywhere, checkNewPassword)
 
 	s.retired = []string{"PASSWORD", ""}
@@ -159,7 +158,7 @@ func TestRenewAPasswordFromOddFiles(t *testing.T) {
 // replacePasswordFile is the action for the step that gives the clients the new password.
 func replacePasswordFile(st *step) {
 	s := st.site
-	st.run()
+	everywhere(st)
 	write(s.t, s.path("password"), read(s.t, s.path("new")))
 }
 

@@ -187,6 +187,10 @@ func (s *site) shell(ctx context.Context, commands string, pairs ...string) *exe
 		pairs = append(pairs, "admin "+name, "admin "+m.cli(), "-h "+name, "-h "+m.cli(), name, m.addr())
 	}
 	first := shellSetup(s.t)
+	if s.grouped != nil { // A cluster ignores these variables.
+		login := s.quote(read(s.t, sentinelPage), "`REDLOCK_SENTINEL_USER=locks .*`")
+		first = strings.Replace(first, "as_client() {", "as_client() { "+strings.Trim(login, "`"), 1)
+	}
 	script := strings.NewReplacer(threeNodes, addresses(s.nodes), "/etc/redlock/", s.dir+"/").Replace(first)
 	for _, variable := range s.exports {
 		script += "export " + variable + "\n"

@@ -44,7 +44,8 @@ var mixupAdvice = []adviceRow{
 		follow: func(s *site, _ string) {
 			s.resetMovedServer()
 
-			// The fault itself has cost the holder its lease, and the application its data.
+			// The fault itself has cost the application its data. The holder's lease survives only if the repair is quick.
+			_ = s.bystanders.locker.Close()
 			testutil.Must(s.t, s.bystanders.app.Set(s.t.Context(), appKey, appValue, 0).Err())
 			s.startHolders()
 		},

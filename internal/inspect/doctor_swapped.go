@@ -130,8 +130,10 @@ func (s swaps) remedy(vacated string, m *members.Members, endpoints []endpoint, 
 	switch {
 	case slices.ContainsFunc(endpoints, isOmitted) && !m.Rule.Won(intact): // A moved server is found only at a given address.
 		return advice.GiveAllAddrs.With(strings.Join(all, ","))
+	case m.Rule.Won(intact) && isDownAt(vacated, endpoints): // That server may still have the node's data.
+		return advice.CheckServer
 	case m.Rule.Won(intact):
-		return advice.RelistSwapped.With(vacated, strings.Join(unmoved, ","), strings.Join(all, ","))
+		return advice.RelistSwapped.With(strings.Join(unmoved, ","), strings.Join(all, ","))
 	case slices.ContainsFunc(endpoints, isUnread):
 		return advice.StartOthers
 	}

@@ -125,7 +125,7 @@ func (n *network) followAdvice(hosts string) {
 
 		var do string
 		for _, f := range found.Findings {
-			if f.Do == advice.StartOthers.String() || f.Check == "copy" {
+			if slices.Contains(strings.Fields(f.Do), "start") || f.Check == "copy" {
 				n.Errorf("got the misleading finding %+v", f)
 			}
 			if f.Check == "addresses" && f.Level == Problem {

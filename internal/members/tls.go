@@ -86,6 +86,9 @@ func hasOwnVerifier(c *tls.Config) bool {
 	return c.VerifyPeerCertificate != nil || c.VerifyConnection != nil
 }
 
+// IsUnencrypted reports whether a node's latest connection lacks the TLS that the client has asked for.
+func (m *Members) IsUnencrypted(index int) bool { return m.adapters[index].isUnencrypted.Load() }
+
 // ExplainTLS adds to a node's error that its connection lacks TLS, if that may be the cause. A TLS port
 // answers clear text by hanging up, with silence, or with an alert that is not a valid reply.
 func (m *Members) ExplainTLS(index int, err error) error {
@@ -93,7 +96,7 @@ func (m *Members) ExplainTLS(index int, err error) error {
 	_, isNetworkError := errors.AsType[net.Error](err)
 	isGarbled := code == nodeerr.NoConnection && !isNetworkError
 	mayBeTLSPort := code == nodeerr.HungUp || code == nodeerr.NoAnswer || isGarbled
-	if !mayBeTLSPort || !m.adapters[index].isUnencrypted.Load() {
+	if !mayBeTLSPort || !m.IsUnencrypted(index) {
 		return err
 	}
 	return fmt.Errorf("%w (connected without TLS: %s)", err, unencryptedFix)

@@ -15,7 +15,7 @@ var (
 
 // Advice about a server that is unavailable.
 var (
-	CheckServer        = check("check that the server is running and that the address is correct")
+	CheckServer        = check("check that the server is running and that the address is correct" + see("A node is down"))
 	CheckHostName      = check("check the host name and this machine's DNS configuration")
 	CheckHang          = check("check that the server is not hung or blocked by a firewall; if it is far away, raise --node-timeout")
 	CheckLogin         = check("check the username and password against ACL LIST on the node")

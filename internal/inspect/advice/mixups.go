@@ -8,10 +8,9 @@ var (
 	RestoreAddress = change("make the address lead to its own node again; only if that node is gone, and this server is not a node of any deployment " +
 		"that is still in use, run DEL quorumlock:meta quorumlock:nodes on it, in the database of its address")
 	KeepOneGroup = change("stop all clients, then restart them with an address that lists only one group or cluster" + see(switchClients))
-	// RelistSwapped takes the vacated address, the nodes without the moved servers, and all nodes. The first change drops
+	// RelistSwapped takes the nodes without the moved servers, and all nodes. The first change drops
 	// the displaced node and the moved servers' old addresses. The second adds those servers at their new ones.
-	RelistSwapped = change("if the server at %v is down, start it, with its data if it has any; if this finding remains, " +
-		"run redlock nodes set %v and then redlock nodes set %v to relist the servers; " +
+	RelistSwapped = change("run redlock nodes set %v and then redlock nodes set %v to relist the servers; " +
 		"in between, leave the removed servers running, with their data" + see(changeNodes))
 	// ResetSwapped takes the servers whose identity keeps a displaced node from being restored.
 	ResetSwapped = change("make sure that no former server of these nodes runs at any other address; then run " +

@@ -129,8 +129,7 @@ var (
 		"only if they are permanently gone and none was promoted, run redlock nodes set --replicas %v" + see(changeReplicas))
 	AddReplica = change("add a second replica, then run redlock nodes set --replicas 2" + see(changeReplicas))
 	AddZone    = change("add a second replica to each shard, so that it has a server in each of three zones, then run redlock nodes set --replicas 2" +
-		see(changeReplicas) +
-		"; if a zone is already lost and you cannot wait for it" + thenSee("Recover a one-replica cluster from a lost zone"))
+		see(changeReplicas) + "; if a zone is already lost and you cannot wait for it" + thenSee("Recover a one-replica cluster from a lost zone"))
 	SeparateSlots = change("use at least three shards, and keep slots 5382, 10864 and 16340 on different ones" + see("Move a slot to another shard"))
 	// MoveMasterBack takes the address of a replica.
 	MoveMasterBack = change("once the replica at %v is in sync, promote it with CLUSTER FAILOVER" + see("Move a master back"))

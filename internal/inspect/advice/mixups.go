@@ -8,8 +8,8 @@ var (
 	RestoreAddress = change("make the address lead to its own node again; only if that node is gone, and this server is not a node of any deployment " +
 		"that is still in use, run DEL quorumlock:meta quorumlock:nodes on it, in the database of its address")
 	KeepOneGroup = change("stop all clients, then restart them with an address that lists only one group or cluster" + see(switchClients))
-	// RelistSwapped takes the nodes without the moved servers, and all nodes. The first change drops
-	// the displaced node and the moved servers' old addresses. The second adds those servers at their new ones.
+	// RelistSwapped takes the nodes without the moved servers, and all nodes. The first change drops the displaced
+	// node and the moved servers' old addresses. The second adds those servers at their new ones.
 	RelistSwapped = change("run redlock nodes set %v and then redlock nodes set %v to relist the servers; " +
 		"in between, leave the removed servers running, with their data" + see(changeNodes))
 	// ResetSwapped takes the servers whose identity keeps a displaced node from being restored.

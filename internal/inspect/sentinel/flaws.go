@@ -263,8 +263,11 @@ func (s *Server) checkClients(master *Server) *Flaw {
 			why = "may not run scripts on the library's keys"
 		}
 		if isKnown && why != "" && master.mayLock(master.users[name]) {
-			return &Flaw{Text: fmt.Sprintf("the master's clients could not lock on %s, where the user %q %s", s.Addr, name, why),
-				Fix: advice.CopyUser, Successor: s}
+			return &Flaw{
+				Text:      fmt.Sprintf("the master's clients could not lock on %s, where the user %q %s", s.Addr, name, why),
+				Fix:       advice.CopyUser,
+				Successor: s,
+			}
 		}
 	}
 	return nil
@@ -326,8 +329,11 @@ func (s *Server) checkPromotion() *Flaw {
 			needed = []string{"slaveof", "info"}
 		}
 		if lacks := s.lacks(u, needed...); u.flags != nil && lacks != "" {
-			return &Flaw{Text: fmt.Sprintf("Sentinel cannot promote %s, because the user %q lacks %s there", s.Addr, name, lacks),
-				Fix: advice.Grant, Successor: s}
+			return &Flaw{
+				Text:      fmt.Sprintf("Sentinel cannot promote %s, because the user %q lacks %s there", s.Addr, name, lacks),
+				Fix:       advice.Grant,
+				Successor: s,
+			}
 		}
 	}
 	return nil
@@ -407,8 +413,10 @@ func (s *Server) checkReplication(master *Server) *Flaw {
 			Fix:  advice.FixReplicaLogin.With(s.Addr, master.Addr),
 		}
 	case isKnown && lacks != "":
-		return &Flaw{Text: fmt.Sprintf("the other servers cannot replicate from %s, because the user %q lacks %s there", master.Addr, name, lacks),
-			Fix: advice.Grant}
+		return &Flaw{
+			Text: fmt.Sprintf("the other servers cannot replicate from %s, because the user %q lacks %s there", master.Addr, name, lacks),
+			Fix:  advice.Grant,
+		}
 	}
 	return nil
 }

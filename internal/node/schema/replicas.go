@@ -22,8 +22,10 @@ func UnconfirmedError(have, syncing, replicas int) *nodeerr.Error {
 	if syncing > 0 {
 		why = fmt.Sprintf("a full sync is in progress for %d more", syncing)
 	}
-	return &nodeerr.Error{Code: nodeerr.Unconfirmed,
-		Text: fmt.Sprintf("too few replicas confirm writes (have %d, need %d): %s", have, Confirmers(replicas), why)}
+	return &nodeerr.Error{
+		Code: nodeerr.Unconfirmed,
+		Text: fmt.Sprintf("too few replicas confirm writes (have %d, need %d): %s", have, Confirmers(replicas), why),
+	}
 }
 
 // Replicated returns how many replicas have received everything that client's master has written so

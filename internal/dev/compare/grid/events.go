@@ -90,8 +90,11 @@ func (s *scene) restart(servers []*memory.Node, empty bool) {
 func (s *scene) backUp() {
 	replicas := s.setup.cfg.Replicas
 	for _, server := range s.masters() {
-		server.SetInfo(map[string]string{"sync_full": fmt.Sprint(replicas + 1),
-			"sync_partial_ok": "0", "cmdstat_psync": fmt.Sprintf("calls=%d,usec=9", replicas)})
+		server.SetInfo(map[string]string{
+			"sync_full":       fmt.Sprint(replicas + 1),
+			"sync_partial_ok": "0",
+			"cmdstat_psync":   fmt.Sprintf("calls=%d,usec=9", replicas),
+		})
 	}
 }
 

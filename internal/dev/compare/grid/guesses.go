@@ -32,8 +32,12 @@ func guessCells() (all []cell) {
 		}
 	}
 	for _, mode := range []redlock.Mode{redlock.Fenced, redlock.Plain} {
-		setup := setup{name: map[redlock.Mode]string{redlock.Fenced: "3 nodes", redlock.Plain: "Plain, 3 nodes"}[mode],
-			nodes: 3, rtt: ms, cfg: redlock.Config{Mode: mode}}
+		setup := setup{
+			name:  map[redlock.Mode]string{redlock.Fenced: "3 nodes", redlock.Plain: "Plain, 3 nodes"}[mode],
+			nodes: 3,
+			rtt:   ms,
+			cfg:   redlock.Config{Mode: mode},
+		}
 		all = append(all,
 			cell{operation{name: "Check", play: (*scene).checkBesideHungHandshake, inRealTime: true}, event{name: "one TLS node hangs"}, beforeCall, setup},
 			cell{operation{name: "TryLock and Check", play: (*scene).stallDuringOutage}, event{name: "the process stalls in an outage"}, beforeCall, setup})

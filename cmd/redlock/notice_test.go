@@ -5,6 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/alicebob/miniredis/v2"
+
 	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 )
@@ -62,6 +64,18 @@ func TestQuietKeepsWarningsOfRisks(t *testing.T) {
 			if got := stderr.Len() > 0; got != want {
 				t.Errorf("%q at level %d: printed is %t, want %t", message, level, got, want)
 			}
+		}
+	}
+}
+
+// Every subcommand says once that it has connected without TLS, even if it opens several clients.
+func TestClearTextIsReported(t *testing.T) {
+	t.Parallel()
+	list := miniredis.RunT(t).Addr() + ",rediss://127.0.0.1:" + testutil.FreePort(t)
+	for _, line := range []string{"doctor", "doctor --plain", "status", "nodes", "init", "lock k"} {
+		_, text := output(t, t.Context(), append(strings.Fields(line), "-a", list)...)
+		if strings.Count(text, "connected to 127.0.0.1") != 1 {
+			t.Errorf("%s: got %s", line, text)
 		}
 	}
 }

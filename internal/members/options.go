@@ -49,23 +49,33 @@ func (g *Group) givenAt(addrs ...string) *redis.Options {
 	return nil
 }
 
-// hasOwnTransport reports whether o says how to connect, and omits no kind of TLS setting that first has.
+// hasOwnTransport reports whether o's TLS settings and Dialer apply, rather than those of first. A password is never
+// sent with less verification than its address asks for. Apart from that, o must omit no kind of setting that first has.
 func hasOwnTransport(o, first *redis.Options) bool {
 	own, inherited := o.TLSConfig, withAddr(first, o.Addr).TLSConfig
-	if inherited == nil {
+	repeatsPassword := o.Password != "" && o.Password == first.Password
+	borrowsPassword := access.HasCredentials(first) && !access.HasCredentials(o)
+	switch {
+	case inherited == nil:
 		return own != nil || access.OwnDialer(o)
+	case own == nil, borrowsPassword && verifiesLess(own, inherited):
+		return false
+	case access.HasCredentials(o) && !repeatsPassword:
+		return true
 	}
 
 	omits := func(isSet func(*tls.Config) bool) bool { return isSet(inherited) && !isSet(own) }
-	return own != nil && !omits(setsTrust) && !omits(setsCertificate) && !omits(setsServerName)
+	return !omits(setsTrust) && !omits(setsCertificate) && !omits(setsServerName)
 }
 
 func setsTrust(c *tls.Config) bool {
 	return c.RootCAs != nil || c.InsecureSkipVerify || hasOwnVerifier(c)
 }
+
 func setsCertificate(c *tls.Config) bool {
 	return c.Certificates != nil || c.GetClientCertificate != nil
 }
+
 func setsServerName(c *tls.Config) bool { return c.ServerName != "" }
 
 // withAddr returns a copy of o that connects to addr.

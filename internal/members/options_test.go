@@ -22,7 +22,15 @@ func TestOptionsFor(t *testing.T) {
 		"rediss://:1@a?tls_server_name=x,redis://:4@d":                 ":4 db0 tls:x",
 		"rediss://:1@a?tls_server_name=x,rediss://d":                   ":1 db0 tls:x",
 		"rediss://:1@a?tls_server_name=x,rediss://d?tls_server_name=y": ":1 db0 tls:y",
-		"rediss://:1@a?skip_verify=true,rediss://d?tls_server_name=y":  ":1 db0 tls:",
+		"rediss://:1@a?skip_verify=true,rediss://d?tls_server_name=y":  ":1 db0 tls: unverified",
+
+		// A password is protected as its own address says.
+		"rediss://:1@a?skip_verify=true,rediss://:4@d":  ":4 db0 tls:",
+		"rediss://:1@a?tls_server_name=x,rediss://:4@d": ":4 db0 tls:",
+		"rediss://:1@a?tls_server_name=x,rediss://:1@d": ":1 db0 tls:x",
+		"rediss://:1@a,rediss://d?skip_verify=true":     ":1 db0 tls:",
+		"rediss://:1@a,rediss://:1@d?skip_verify=true":  ":1 db0 tls: unverified",
+		"rediss://a,rediss://d?skip_verify=true":        ": db0 tls: unverified",
 	} {
 		options, err := access.Options(access.Split(given), nil)
 		if err != nil {
@@ -33,6 +41,9 @@ func TestOptionsFor(t *testing.T) {
 		got := fmt.Sprintf("%s:%s db%d", o.Username, o.Password, o.DB)
 		if o.TLSConfig != nil {
 			got += " tls:" + o.TLSConfig.ServerName
+		}
+		if skipsVerify(o.TLSConfig) {
+			got += " unverified"
 		}
 		if got != want || o.Addr != "d:6379" || o.Network != "tcp" {
 			t.Errorf("%s: got %q at %s %s, want %q", given, got, o.Network, o.Addr, want)

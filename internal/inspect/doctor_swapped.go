@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 	"github.com/quorumlock/quorumlock/internal/members"
@@ -28,11 +29,13 @@ type swaps struct {
 	// nodes is the result of a check, except that each displaced node has a vacated address and errDisplaced.
 	nodes []members.Health
 	moved map[string][]string // the stored addresses of each moved server, by its present address
+
+	ownMaxTTL time.Duration // the operator's setting
 }
 
 // findSwaps finds the moved servers and displaced nodes in the result of a check.
 func (d *Deployment) findSwaps(m *members.Members, all []members.Health) swaps {
-	s := swaps{nodes: slices.Clone(all), moved: make(map[string][]string)}
+	s := swaps{nodes: slices.Clone(all), moved: make(map[string][]string), ownMaxTTL: d.cfg.Settings.MaxTTL}
 	var vacated []string
 	for _, h := range all {
 		stored := storedAddrsOf(h, m, all)
@@ -126,6 +129,7 @@ func (s swaps) remedy(vacated string, m *members.Members, endpoints []endpoint, 
 
 	// A server that doctor cannot read may complete a majority, so nothing is deleted until all have been read.
 	isUnread := func(e endpoint) bool { return e.err != nil && slices.Contains(all, e.addr) }
+	hasFailedSince := func(h members.Health) bool { return !isDisplaced(h) && isUnavailable(h.Err) }
 	isOmitted := func(e endpoint) bool { return !e.isGiven() && slices.Contains(all, e.addr) }
 	switch {
 	case slices.ContainsFunc(endpoints, isOmitted) && !m.Rule.Won(intact): // A moved server is found only at a given address.
@@ -134,8 +138,10 @@ func (s swaps) remedy(vacated string, m *members.Members, endpoints []endpoint, 
 		return advice.CheckServer
 	case m.Rule.Won(intact):
 		return advice.RelistSwapped.With(strings.Join(unmoved, ","), strings.Join(all, ","))
-	case slices.ContainsFunc(endpoints, isUnread):
+	case slices.ContainsFunc(endpoints, isUnread) || slices.ContainsFunc(s.nodes, hasFailedSince):
 		return advice.StartOthers
+	case s.ownMaxTTL < m.Settings().MaxTTL: // The reset may erase the last record of how long a lease can last (A5).
+		return advice.RaiseMaxTTL.With(m.Settings().MaxTTL)
 	}
 	return advice.ResetSwapped.With(strings.Join(slices.Sorted(maps.Keys(s.moved)), " and "))
 }

@@ -4,9 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -205,11 +208,61 @@ func TestSwapBesideAServerThatIsDown(t *testing.T) {
 		n.servers['a'].Restart(true)
 		n.rearrange("abc", "ba-")
 
-		found := n.open("abc").Diagnose(n.Context()).Findings
-		if !slices.ContainsFunc(found, func(f Finding) bool { return f.Node == "b:6379" && f.Do == advice.StartOthers.String() }) {
-			n.Errorf("got %+v", found)
-		}
+		n.wantSwapAdvice(n.open("abc"), advice.StartOthers)
+
+		// Beside an intact majority, the server at the vacated address comes before any change to the list.
+		n.rearrange("abc", "b-c")
+		n.wantSwapAdvice(n.open("abc"), advice.CheckServer)
 	})
+}
+
+// A majority has its data, but one of those servers fails while doctor runs.
+func TestSwapBesideAServerThatFails(t *testing.T) {
+	onNetwork(t, "abc", "", func(n *network) {
+		n.servers['a'].Restart(true)
+		n.rearrange("abc", "bac")
+
+		var dials atomic.Int32
+		d, err := Dialer(func(ctx context.Context, network, addr string) (net.Conn, error) {
+			if addr[0] == 'c' && dials.Add(1) > 1 {
+				return nil, syscall.ECONNREFUSED
+			}
+			return n.dial(ctx, network, addr)
+		}).Open(addrs("abc"), redlock.Config{})
+		testutil.Must(n, err)
+		defer d.Close()
+		n.wantSwapAdvice(d, advice.StartOthers)
+	})
+}
+
+// A reset would erase the last record of a long MaxTTL. The operator's next lock would then end the restart wait
+// while leases are still valid (A5), so doctor asks for the right setting first.
+func TestSwapWithAShortMaxTTL(t *testing.T) {
+	onNetwork(t, "abc", "", func(n *network) {
+		const long = 2 * redlock.DefaultMaxTTL
+		d := n.open("abc")
+		testutil.Must(n, d.Change(n.Context(), nil, schema.Settings{MaxTTL: long}, func(Step) {}))
+		d.Close()
+		n.servers['a'].Restart(true)
+		n.servers['c'].Restart(true)
+		n.rearrange("abc", "bac")
+
+		n.wantSwapAdvice(n.open("abc"), advice.RaiseMaxTTL.With(long))
+
+		d, err := Dialer(n.dial).Open(addrs("abc"), redlock.Config{MaxTTL: long})
+		testutil.Must(n, err)
+		defer d.Close()
+		n.wantSwapAdvice(d, advice.ResetSwapped.With("a:6379"))
+	})
+}
+
+// wantSwapAdvice fails the test unless doctor gives this advice for the vacated address b.
+func (n *network) wantSwapAdvice(d *Deployment, want advice.Do) {
+	n.Helper()
+	found := d.Diagnose(n.Context()).Findings
+	if !slices.ContainsFunc(found, func(f Finding) bool { return f.Node == "b:6379" && f.Do == want.String() }) {
+		n.Errorf("got %+v, want %q", found, want)
+	}
 }
 
 // A majority has its data, but doctor was not given the address of a moved server. It must not advise deleting anything.
@@ -218,12 +271,9 @@ func TestSwapWithAPartialList(t *testing.T) {
 		n.servers['c'].Restart(true)
 		n.rearrange("abc", "bac")
 
-		want := advice.GiveAllAddrs.With(strings.Join(addrs("abc"), ",")).String()
+		want := advice.GiveAllAddrs.With(strings.Join(addrs("abc"), ","))
 		for _, given := range []string{"a", "ac"} {
-			found := n.open(given).Diagnose(n.Context()).Findings
-			if !slices.ContainsFunc(found, func(f Finding) bool { return f.Node == "b:6379" && f.Do == want }) {
-				n.Errorf("given %q, got %+v", given, found)
-			}
+			n.wantSwapAdvice(n.open(given), want)
 		}
 		n.followAdvice("abc")
 	})

@@ -13,7 +13,8 @@ var (
 	RelistSwapped = change("run redlock nodes set %v and then redlock nodes set %v to relist the servers; " +
 		"in between, leave the removed servers running, with their data" + see(changeNodes))
 	// ResetSwapped takes the servers whose identity keeps a displaced node from being restored.
-	ResetSwapped = change("make sure that no former server of these nodes runs at any other address; then run " +
+	ResetSwapped = change("make sure that no former server of these nodes runs at any other address, and that all clients " +
+		"have the MaxTTL and Replicas that redlock nodes prints; then run " +
 		"DEL quorumlock:meta quorumlock:nodes on %v, in the nodes' database, and run doctor again" + see("Reset servers that have swapped addresses"))
 
 	SeeOthers = check("follow the advice for the other problems")

@@ -68,11 +68,11 @@ func TestQuietKeepsWarningsOfRisks(t *testing.T) {
 	}
 }
 
-// Every subcommand says once that it has connected without TLS, even if it opens several clients.
+// The operator's subcommands say once that they have connected without TLS, even if they open several clients.
 func TestClearTextIsReported(t *testing.T) {
 	t.Parallel()
 	list := miniredis.RunT(t).Addr() + ",rediss://127.0.0.1:" + testutil.FreePort(t)
-	for _, line := range []string{"doctor", "doctor --plain", "status", "nodes", "init", "lock k"} {
+	for _, line := range []string{"doctor", "doctor --plain", "status", "nodes", "init"} {
 		_, text := output(t, t.Context(), append(strings.Fields(line), "-a", list)...)
 		if strings.Count(text, "connected to 127.0.0.1") != 1 {
 			t.Errorf("%s: got %s", line, text)

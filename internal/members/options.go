@@ -49,16 +49,22 @@ func (g *Group) givenAt(addrs ...string) *redis.Options {
 	return nil
 }
 
-// hasOwnTransport reports whether o's TLS settings and Dialer apply, rather than those of first. A password is never
-// sent with less verification than its address asks for. Apart from that, o must omit no kind of setting that first has.
+// hasOwnTransport reports whether o's TLS settings and Dialer apply, rather than those of first. A password stays
+// with the protection of the address that it comes from. Apart from that, o must omit no kind of setting that first has,
+// because some lists repeat one password but give the TLS settings only once.
 func hasOwnTransport(o, first *redis.Options) bool {
 	own, inherited := o.TLSConfig, withAddr(first, o.Addr).TLSConfig
 	repeatsPassword := o.Password != "" && o.Password == first.Password
 	borrowsPassword := access.HasCredentials(first) && !access.HasCredentials(o)
+	dialerMayVerify := inherited == nil && access.OwnDialer(first)
+	isWeaker := verifiesLess(own, inherited) || (dialerMayVerify && skipsVerify(own))
+
 	switch {
+	case borrowsPassword && isWeaker:
+		return false
 	case inherited == nil:
 		return own != nil || access.OwnDialer(o)
-	case own == nil, borrowsPassword && verifiesLess(own, inherited):
+	case own == nil:
 		return false
 	case access.HasCredentials(o) && !repeatsPassword:
 		return true

@@ -1,8 +1,11 @@
 package members
 
 import (
+	"crypto/tls"
 	"fmt"
 	"testing"
+
+	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/access"
 )
@@ -48,5 +51,16 @@ func TestOptionsFor(t *testing.T) {
 		if got != want || o.Addr != "d:6379" || o.Network != "tcp" {
 			t.Errorf("%s: got %q at %s %s, want %q", given, got, o.Network, o.Addr, want)
 		}
+	}
+}
+
+// An inherited password is sent through the first client's Dialer, which may be what protects it.
+func TestInheritedPasswordKeepsItsDialer(t *testing.T) {
+	g := &Group{given: []*redis.Options{
+		{Addr: "a:6379", Password: "1", Dialer: new(tls.Dialer).DialContext},
+		{Addr: "d:6379", TLSConfig: &tls.Config{InsecureSkipVerify: true}},
+	}}
+	if o := g.optionsFor("d:6379"); o.Password != "1" || o.Dialer == nil {
+		t.Errorf("got %+v, want the password and the Dialer of a", o)
 	}
 }

@@ -126,6 +126,7 @@ func (s swaps) remedy(vacated string, m *members.Members, endpoints []endpoint, 
 	}
 	slices.Sort(all)
 	slices.Sort(unmoved)
+	relist := advice.RelistSwapped.With(strings.Join(unmoved, ","), strings.Join(all, ","))
 
 	// A server that doctor cannot read may complete a majority, so nothing is deleted until all have been read.
 	isUnread := func(e endpoint) bool { return e.err != nil && slices.Contains(all, e.addr) }
@@ -135,9 +136,9 @@ func (s swaps) remedy(vacated string, m *members.Members, endpoints []endpoint, 
 	case slices.ContainsFunc(endpoints, isOmitted) && !m.Rule.Won(intact): // A moved server is found only at a given address.
 		return advice.GiveAllAddrs.With(strings.Join(all, ","))
 	case m.Rule.Won(intact) && isDownAt(vacated, endpoints): // That server may still have the node's data.
-		return advice.CheckServer
+		return advice.CheckVacated.With(vacated, relist)
 	case m.Rule.Won(intact):
-		return advice.RelistSwapped.With(strings.Join(unmoved, ","), strings.Join(all, ","))
+		return relist
 	case slices.ContainsFunc(endpoints, isUnread) || slices.ContainsFunc(s.nodes, hasFailedSince):
 		return advice.StartOthers
 	case s.ownMaxTTL < m.Settings().MaxTTL: // The reset may erase the last record of how long a lease can last (A5).

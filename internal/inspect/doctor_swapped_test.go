@@ -209,10 +209,20 @@ func TestSwapBesideAServerThatIsDown(t *testing.T) {
 		n.rearrange("abc", "ba-")
 
 		n.wantSwapAdvice(n.open("abc"), advice.StartOthers)
+	})
+}
 
-		// Beside an intact majority, the server at the vacated address comes before any change to the list.
+// The vacated address is gone for good, so the operator puts a new server into the advised lists.
+func TestSwapThatLosesAnAddress(t *testing.T) {
+	onNetwork(t, "abc", "d", func(n *network) {
 		n.rearrange("abc", "b-c")
-		n.wantSwapAdvice(n.open("abc"), advice.CheckServer)
+		relist := advice.RelistSwapped.With("b:6379,c:6379", "a:6379,b:6379,c:6379")
+		n.wantSwapAdvice(n.open("abc"), advice.CheckVacated.With("b:6379", relist))
+
+		for _, list := range []string{"dc", "adc"} {
+			testutil.Must(n, n.open("abc").Change(n.Context(), addrs(list), schema.Settings{}, func(Step) {}))
+		}
+		n.wantAllVotes("bcd", n.client("acd"))
 	})
 }
 

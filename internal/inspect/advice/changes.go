@@ -77,7 +77,7 @@ var (
 	// SwitchClients takes what the clients should use instead.
 	SwitchClients = change("stop all clients, then restart them with %v" + see(switchClients))
 	// RaiseMaxTTL takes the nodes' MaxTTL.
-	RaiseMaxTTL = change("set MaxTTL to %v on all clients")
+	RaiseMaxTTL = change("set MaxTTL to %v on all clients, and pass it to doctor with --max-ttl or $REDLOCK_MAX_TTL")
 	// LowerMaxTTL takes a MaxTTL and its restart wait.
 	LowerMaxTTL = change("if no client needs a TTL above %v, redlock nodes set --max-ttl %[1]v shortens the wait to %v" +
 		see("Change MaxTTL or the deployment's name"))

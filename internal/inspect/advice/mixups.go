@@ -18,6 +18,9 @@ var (
 		"DEL quorumlock:meta quorumlock:nodes on %v, in the nodes' database, and run doctor again" + see("Reset servers that have swapped addresses"))
 
 	SeeOthers = check("follow the advice for the other problems")
+	// CheckVacated takes a vacated address that does not respond, and [RelistSwapped].
+	CheckVacated = check("check that the server at %v is running, with its data if it has any; if that address is gone, " +
+		"use a new, empty server instead in both of the following lists; if this finding remains, %v")
 	// GiveAllAddrs takes the addresses of all nodes.
 	GiveAllAddrs = check("run doctor again with the addresses of all nodes: %v")
 	// RestoreFromInside takes a node's stored address.

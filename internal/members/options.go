@@ -49,27 +49,26 @@ func (g *Group) givenAt(addrs ...string) *redis.Options {
 	return nil
 }
 
-// hasOwnTransport reports whether o's TLS settings and Dialer apply, rather than those of first. A password stays
-// with the protection of the address that it comes from. Apart from that, o must omit no kind of setting that first has,
-// because some lists repeat one password but give the TLS settings only once.
+// hasOwnTransport reports whether o's TLS settings and Dialer apply, rather than those of first.
 func hasOwnTransport(o, first *redis.Options) bool {
-	own, inherited := o.TLSConfig, withAddr(first, o.Addr).TLSConfig
-	repeatsPassword := o.Password != "" && o.Password == first.Password
+	first = withAddr(first, o.Addr)
+	own, inherited := o.TLSConfig, first.TLSConfig
+	maySecure := func(o *redis.Options) bool { return o.TLSConfig != nil || access.OwnDialer(o) }
 	borrowsPassword := access.HasCredentials(first) && !access.HasCredentials(o)
-	dialerMayVerify := inherited == nil && access.OwnDialer(first)
-	isWeaker := verifiesLess(own, inherited) || (dialerMayVerify && skipsVerify(own))
+	repeatsPassword := o.Password != "" && o.Password == first.Password
 
 	switch {
-	case borrowsPassword && isWeaker:
+	case borrowsPassword && maySecure(first): // The password keeps the protection of the address that it comes from.
 		return false
 	case inherited == nil:
-		return own != nil || access.OwnDialer(o)
+		return maySecure(o)
 	case own == nil:
 		return false
 	case access.HasCredentials(o) && !repeatsPassword:
 		return true
 	}
 
+	// Some lists give the TLS settings only once, so an address that omits any kind inherits them, even weaker ones.
 	omits := func(isSet func(*tls.Config) bool) bool { return isSet(inherited) && !isSet(own) }
 	return !omits(setsTrust) && !omits(setsCertificate) && !omits(setsServerName)
 }

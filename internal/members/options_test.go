@@ -3,6 +3,8 @@ package members
 import (
 	"crypto/tls"
 	"fmt"
+	"net"
+	"reflect"
 	"testing"
 
 	"github.com/redis/go-redis/v9"
@@ -24,7 +26,8 @@ func TestOptionsFor(t *testing.T) {
 		"rediss://:1@a?tls_server_name=x,d":                            ":1 db0 tls:x",
 		"rediss://:1@a?tls_server_name=x,redis://:4@d":                 ":4 db0 tls:x",
 		"rediss://:1@a?tls_server_name=x,rediss://d":                   ":1 db0 tls:x",
-		"rediss://:1@a?tls_server_name=x,rediss://d?tls_server_name=y": ":1 db0 tls:y",
+		"rediss://:1@a?tls_server_name=x,rediss://d?tls_server_name=y": ":1 db0 tls:x",
+		"rediss://a?tls_server_name=x,rediss://d?tls_server_name=y":    ": db0 tls:y",
 		"rediss://:1@a?skip_verify=true,rediss://d?tls_server_name=y":  ":1 db0 tls: unverified",
 
 		// A password is protected as its own address says.
@@ -54,13 +57,22 @@ func TestOptionsFor(t *testing.T) {
 	}
 }
 
-// An inherited password is sent through the first client's Dialer, which may be what protects it.
-func TestInheritedPasswordKeepsItsDialer(t *testing.T) {
-	g := &Group{given: []*redis.Options{
-		{Addr: "a:6379", Password: "1", Dialer: new(tls.Dialer).DialContext},
-		{Addr: "d:6379", TLSConfig: &tls.Config{InsecureSkipVerify: true}},
-	}}
-	if o := g.optionsFor("d:6379"); o.Password != "1" || o.Dialer == nil {
-		t.Errorf("got %+v, want the password and the Dialer of a", o)
+// An inherited password keeps the first client's TLS settings and Dialer, either of which may be what protects it.
+func TestInheritedPasswordKeepsItsTransport(t *testing.T) {
+	for i, first := range []redis.Options{{Dialer: new(tls.Dialer).DialContext}, {TLSConfig: &tls.Config{}}} {
+		for j, own := range []redis.Options{
+			{TLSConfig: &tls.Config{InsecureSkipVerify: true}},
+			{TLSConfig: &tls.Config{}, Dialer: new(net.Dialer).DialContext},
+			{Dialer: new(net.Dialer).DialContext},
+		} {
+			first.Addr, own.Addr = "a:6379", "d:6379"
+			first.Password = "1"
+
+			o := (&Group{given: []*redis.Options{&first, &own}}).optionsFor(own.Addr)
+			sameDialer := reflect.ValueOf(o.Dialer).Pointer() == reflect.ValueOf(first.Dialer).Pointer()
+			if o.Password != first.Password || o.TLSConfig != first.TLSConfig || !sameDialer {
+				t.Errorf("clients %d and %d: the password is not sent as the first client sends it", i, j)
+			}
+		}
 	}
 }

@@ -26,16 +26,17 @@ var mixupAdvice = []adviceRow{
 	{
 		name: "swapped addresses", says: says(advice.RelistSwapped), procedure: changeNodes, slow: true,
 		provoke: func(s *site) {
-			crash(s.nodes[0])
-			takePlace(s.nodes[1], s.nodes[0])
-			s.nodes[0].must("CLIENT", "KILL", "TYPE", "normal")
+			vacateSecond(s)
 			startEmpty(s.nodes[1])
 		},
+		follow: relist,
+	},
+	{
+		name: "swapped addresses, of which one is down", says: says(advice.StartVacated), procedure: changeNodes, slow: true,
+		provoke: vacateSecond,
 		follow: func(s *site, text string) {
-			for _, command := range regexp.MustCompile(`nodes set ([^\s;]*\d)`).FindAllStringSubmatch(text, -1) {
-				setList := func(st *step) { st.run("10.0.0.1,10.0.0.2,10.0.0.4", command[1]) }
-				s.follow(changeNodes, skipped, skipped, skipped, setList, skipped, skipped)
-			}
+			startEmpty(s.nodes[1])
+			relist(s, text)
 		},
 	},
 	{
@@ -64,4 +65,19 @@ var mixupAdvice = []adviceRow{
 		},
 		follow: func(s *site, text string) { s.switchClients(func() { useClientsAddresses(s, text) }) },
 	},
+}
+
+// vacateSecond loses the first node, and moves the second node's server to its address.
+func vacateSecond(s *site) {
+	crash(s.nodes[0])
+	takePlace(s.nodes[1], s.nodes[0])
+	s.nodes[0].must("CLIENT", "KILL", "TYPE", "normal")
+}
+
+// relist sets each list of nodes that the advice contains.
+func relist(s *site, text string) {
+	for _, command := range regexp.MustCompile(`nodes set ([^\s;]*\d)`).FindAllStringSubmatch(text, -1) {
+		setList := func(st *step) { st.run("10.0.0.1,10.0.0.2,10.0.0.4", command[1]) }
+		s.follow(changeNodes, skipped, skipped, skipped, setList, skipped, skipped)
+	}
 }

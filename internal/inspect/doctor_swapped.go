@@ -136,7 +136,7 @@ func (s swaps) remedy(vacated string, m *members.Members, endpoints []endpoint, 
 	case slices.ContainsFunc(endpoints, isOmitted) && !m.Rule.Won(intact): // A moved server is found only at a given address.
 		return advice.GiveAllAddrs.With(strings.Join(all, ","))
 	case m.Rule.Won(intact) && isDownAt(vacated, endpoints): // That server may still have the node's data.
-		return advice.CheckVacated.With(vacated, relist)
+		return advice.StartVacated.With(vacated, relist)
 	case m.Rule.Won(intact):
 		return relist
 	case slices.ContainsFunc(endpoints, isUnread) || slices.ContainsFunc(s.nodes, hasFailedSince):

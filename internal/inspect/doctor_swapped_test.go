@@ -217,7 +217,7 @@ func TestSwapThatLosesAnAddress(t *testing.T) {
 	onNetwork(t, "abc", "d", func(n *network) {
 		n.rearrange("abc", "b-c")
 		relist := advice.RelistSwapped.With("b:6379,c:6379", "a:6379,b:6379,c:6379")
-		n.wantSwapAdvice(n.open("abc"), advice.CheckVacated.With("b:6379", relist))
+		n.wantSwapAdvice(n.open("abc"), advice.StartVacated.With("b:6379", relist))
 
 		for _, list := range []string{"dc", "adc"} {
 			testutil.Must(n, n.open("abc").Change(n.Context(), addrs(list), schema.Settings{}, func(Step) {}))

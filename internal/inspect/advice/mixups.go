@@ -12,15 +12,15 @@ var (
 	// node and the moved servers' old addresses. The second adds those servers at their new ones.
 	RelistSwapped = change("run redlock nodes set %v and then redlock nodes set %v to relist the servers; " +
 		"in between, leave the removed servers running, with their data" + see(changeNodes))
+	// StartVacated takes a vacated address that does not respond, and [RelistSwapped].
+	StartVacated = change("start the server at %v, with its data if it has any; if that address is gone, " +
+		"use a new, empty server instead in both of the following lists; if this finding remains, %v")
 	// ResetSwapped takes the servers whose identity keeps a displaced node from being restored.
 	ResetSwapped = change("make sure that no former server of these nodes runs at any other address, and that all clients " +
 		"have the MaxTTL and Replicas that redlock nodes prints; then run " +
 		"DEL quorumlock:meta quorumlock:nodes on %v, in the nodes' database, and run doctor again" + see("Reset servers that have swapped addresses"))
 
 	SeeOthers = check("follow the advice for the other problems")
-	// CheckVacated takes a vacated address that does not respond, and [RelistSwapped].
-	CheckVacated = check("check that the server at %v is running, with its data if it has any; if that address is gone, " +
-		"use a new, empty server instead in both of the following lists; if this finding remains, %v")
 	// GiveAllAddrs takes the addresses of all nodes.
 	GiveAllAddrs = check("run doctor again with the addresses of all nodes: %v")
 	// RestoreFromInside takes a node's stored address.

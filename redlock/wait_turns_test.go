@@ -227,17 +227,40 @@ func TestPlainFreeKeyAfterAWaiterIsGone(t *testing.T) {
 	})
 }
 
-// A busy process takes turns even if its own calls hardly wait.
+// A busy process takes turns even if its own calls hardly wait. It leaves the key free for half of their
+// MaxWait, which is just longer than the other process's polling interval of up to 13.5 ms. That process
+// therefore gets the very next turn, whenever it polls.
 func TestImpatientPlainProcessTakesTurns(t *testing.T) {
+	const ms, work = time.Millisecond, 100 * time.Millisecond
+	for arrival := 1040 * ms; arrival < 1055*ms; arrival += 2 * ms {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := startNodes(t, 1)
+			busy, _ := nodes.process(t, plain, ms/10)
+			other, _ := nodes.process(t, plain, ms/10)
+			locks := make(chan int)
+			go func() { locks <- demand{1, work, 0}.run(t, busy.WithMaxWait(30*ms), 2*time.Second) }()
+
+			time.Sleep(arrival)
+			if err := other.WithMaxWait(work).Do(t.Context(), "k", noWork); err != nil {
+				t.Errorf("arriving after %v: %v", arrival, err)
+			}
+			<-locks
+		})
+	}
+}
+
+// With an even shorter MaxWait, a process still leaves the key free for half of it. Whether a poll falls
+// into so short a gap is a matter of chance, so this test measures the gap itself.
+func TestImpatientPlainProcessLeavesAGap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const ms = time.Millisecond
-		nodes := startNodes(t, 1)
-		busy, _ := nodes.process(t, plain, ms/10)
-		other, _ := nodes.process(t, plain, ms/10)
-		go demand{1, 100 * ms, 0}.run(t, busy.WithMaxWait(20*ms), time.Minute)
-		time.Sleep(1050 * ms)
-		testutil.Must(t, other.WithMaxWait(time.Second).Do(t.Context(), "k", noWork))
-		time.Sleep(time.Minute)
+		const maxWait = 20 * time.Millisecond
+		l := afterWaiterHasDied(t, redlock.Plain)
+
+		began := time.Now()
+		testutil.Lock(t, l.WithMaxWait(maxWait), "k")
+		if gap := time.Since(began); gap.Round(time.Millisecond) != maxWait/2 {
+			t.Errorf("the key was free for %v, want about %v", gap, maxWait/2)
+		}
 	})
 }
 

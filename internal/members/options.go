@@ -56,16 +56,15 @@ func hasOwnTransport(o, first *redis.Options) bool {
 	maySecure := func(o *redis.Options) bool { return o.TLSConfig != nil || access.OwnDialer(o) }
 	borrowsPassword := access.HasCredentials(first) && !access.HasCredentials(o)
 	repeatsPassword := o.Password != "" && o.Password == first.Password
+	hasOwnPassword := access.HasCredentials(o) && !repeatsPassword
 
 	switch {
 	case borrowsPassword && maySecure(first): // The password keeps the protection of the address that it comes from.
 		return false
-	case inherited == nil:
+	case hasOwnPassword || inherited == nil:
 		return maySecure(o)
 	case own == nil:
 		return false
-	case access.HasCredentials(o) && !repeatsPassword:
-		return true
 	}
 
 	// Some lists give the TLS settings only once, so an address that omits any kind inherits them, even weaker ones.

@@ -76,3 +76,25 @@ func TestInheritedPasswordKeepsItsTransport(t *testing.T) {
 		}
 	}
 }
+
+// A node's own password is sent through its own Dialer, which may verify more than the first client does.
+func TestOwnPasswordKeepsItsDialer(t *testing.T) {
+	first := &redis.Options{Addr: "a:6379", Password: "1", TLSConfig: &tls.Config{InsecureSkipVerify: true}}
+	own := &redis.Options{Addr: "d:6379", Password: "4", Dialer: new(tls.Dialer).DialContext}
+
+	o := (&Group{given: []*redis.Options{first, own}}).optionsFor(own.Addr)
+	if o.Password != own.Password || o.Dialer == nil || o.TLSConfig != nil {
+		t.Error("the password is not sent as its own client sends it")
+	}
+}
+
+// A client with only a user name does not authenticate, so it inherits the credentials like a bare address.
+func TestUserNameAloneInheritsThePassword(t *testing.T) {
+	first := &redis.Options{Addr: "a:6379", Username: "u", Password: "1"}
+	own := &redis.Options{Addr: "d:6379", Username: "u"}
+
+	o := (&Group{given: []*redis.Options{first, own}}).optionsFor(own.Addr)
+	if o.Username != "u" || o.Password != "1" {
+		t.Errorf("got %s:%s, want u:1", o.Username, o.Password)
+	}
+}

@@ -74,10 +74,15 @@ func vacateSecond(s *site) {
 	s.nodes[0].must("CLIENT", "KILL", "TYPE", "normal")
 }
 
-// relist sets each list of nodes that the advice contains.
+// relist sets each list of nodes that the advice contains, and checks that no node is left out in the end.
 func relist(s *site, text string) {
 	for _, command := range regexp.MustCompile(`nodes set ([^\s;]*\d)`).FindAllStringSubmatch(text, -1) {
 		setList := func(st *step) { st.run("10.0.0.1,10.0.0.2,10.0.0.4", command[1]) }
 		s.follow(changeNodes, skipped, skipped, skipped, setList, skipped, skipped)
+	}
+
+	listed := s.exits(0, "redlock nodes")
+	for _, n := range s.nodes {
+		s.wantOutput(listed, n.addr())
 	}
 }

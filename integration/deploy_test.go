@@ -228,7 +228,13 @@ func (s *site) setUpSentinel() {
 // setUpCluster forms the manual's cluster, but with the given number of replicas per shard.
 func (s *site) setUpCluster(replicas int) {
 	s.t.Helper()
-	text := read(s.t, clusterPage)
+	s.finishSetUp(s.formCluster(replicas))
+}
+
+// formCluster is the part of setUpCluster that involves no clients. It returns the arguments of finishSetUp.
+func (s *site) formCluster(replicas int) (text, remaining string) {
+	s.t.Helper()
+	text = read(s.t, clusterPage)
 	text = regexp.MustCompile(`(?i)(replicas[ =:]+)2`).ReplaceAllString(text, fmt.Sprint("${1}", replicas))
 	if replicas == 1 {
 		text = regexp.MustCompile(` \S+:6381`).ReplaceAllString(text, "")
@@ -252,7 +258,7 @@ func (s *site) setUpCluster(replicas int) {
 		}
 		return nil
 	})
-	s.finishSetUp(text, commands[1])
+	return text, commands[1]
 }
 
 // finishSetUp runs the commands that lead to a first lock, and starts clients with the address and

@@ -83,6 +83,6 @@ func relist(s *site, text string) {
 
 	listed := s.exits(0, "redlock nodes")
 	for _, n := range s.nodes {
-		s.wantOutput(listed, n.addr())
+		s.wantOutput(listed, n.addr()+" grants locks")
 	}
 }

@@ -92,7 +92,7 @@ func (r *Reader) read(ctx context.Context, client redis.Cmdable, s Settings, u U
 	case refused != nil:
 		info.Unknown = nodeerr.Explain(refused, 0).Error()
 	case !info.hasINFO:
-		info.Unknown = "INFO reports no run_id"
+		info.Unknown = noRunIDText
 	default: // The separate call has helped, so later reads begin with it.
 		info.viaClient = true
 	}

@@ -198,3 +198,19 @@ tests:
         eval_time: 15m
         exp_samples:
           - {labels: 'ALERTS{alertname="RedlockQueueDeep",alertstate="firing",severity="ticket",job="shop",instance="a"}', value: 1}
+
+  - name: Key classes are added together. A class without a quorum raises no alert while another acquires locks.
+    interval: 61s
+    input_series:
+      - {series: 'redlock_queue_depth{redlock_key_class="orders",job="shop",instance="a"}', values: "60x20"}
+      - {series: 'redlock_queue_depth{redlock_key_class="mail",job="shop",instance="a"}', values: "60x20"}
+      - {series: 'redlock_lease_lost_total{redlock_key_class="orders",job="shop",instance="a"}', values: "0x10 1x10"}
+      - {series: 'redlock_lease_lost_total{redlock_key_class="mail",job="shop",instance="a"}', values: "_x10 1x10"}
+      - {series: 'redlock_lock_blocked{redlock_key_class="mail",job="shop",instance="a"}', values: "1x20"}
+      - {series: 'redlock_lock_duration_seconds_count{redlock_key_class="orders",job="shop",instance="a",redlock_op="lock",redlock_outcome="locked"}', values: "0+5x20"}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RedlockQueueDeep",alertstate="firing",severity="ticket",job="shop",instance="a"}', value: 1}
+          - {labels: 'ALERTS{alertname="RedlockLeaseLost",alertstate="firing",severity="ticket",job="shop",instance="a"}', value: 1}

@@ -17,11 +17,20 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
+	"github.com/quorumlock/quorumlock/redlock/otelredlock"
 )
 
-// runOther runs a service that either calls Elect or waits for locks without a deadline.
+// runOther runs a service that either calls Elect or waits for locks without a deadline. The kind
+// "classes" does the latter, and reports key classes.
 func runOther(kind, addr, ttl string) error {
-	observer, metrics, err := newMetrics()
+	var options []otelredlock.Option
+	if kind == "classes" {
+		options = append(options, otelredlock.WithKeyClass(func(key string) string {
+			class, _, _ := strings.Cut(key, "/")
+			return class
+		}))
+	}
+	observer, metrics, err := newMetrics(options...)
 	if err != nil {
 		return err
 	}
@@ -40,10 +49,13 @@ func runOther(kind, addr, ttl string) error {
 		})
 		return http.ListenAndServe(addr, metrics)
 	}
-	for i := range 3 {
+	for _, prefix := range []string{"orders/1/", "orders/2/", "invoices/1/"} {
 		go func() {
 			for range time.Tick(100 * time.Millisecond) {
-				_ = locker.Do(context.Background(), fmt.Sprint("order-", i), func(context.Context, *redlock.Lease) error { return nil })
+				_ = locker.Do(context.Background(), prefix+kind, func(context.Context, *redlock.Lease) error {
+					_, err := locker.TryLock(context.Background(), prefix+kind) // a refused call, for the dashboard
+					return err
+				})
 			}
 		}()
 	}
@@ -81,19 +93,22 @@ func (c *cluster) monitor(minute time.Duration, targets map[string]string) monit
 }
 
 // jobs returns the jobs for which a query has a result, sorted.
-func (m monitor) jobs(query string) (jobs []string) {
+func (m monitor) jobs(query string) []string { return m.labelValues("job", query) }
+
+// labelValues returns the distinct values of a label in a query's result, sorted.
+func (m monitor) labelValues(label, query string) (values []string) {
 	body, _ := call("GET", "http://"+m.addr+"/api/v1/query?query="+url.QueryEscape(query), nil)
 	var answer struct {
 		Data struct {
-			Result []struct{ Metric struct{ Job string } }
+			Result []struct{ Metric map[string]string }
 		}
 	}
 	_ = json.Unmarshal([]byte(body), &answer) // while Prometheus starts, there is no result
 	for _, series := range answer.Data.Result {
-		jobs = append(jobs, series.Metric.Job)
+		values = append(values, series.Metric[label])
 	}
-	slices.Sort(jobs)
-	return slices.Compact(jobs)
+	slices.Sort(values)
+	return slices.Compact(values)
 }
 
 // While most nodes are down, Prometheus pages for each kind of service within five minutes, and keeps
@@ -104,9 +119,10 @@ func TestOutagePages(t *testing.T) {
 	if *full {
 		minute = time.Minute
 	}
-	all := []string{"elect", "lock", "spread"}
-	targets := map[string]string{"elect": testutil.FreeAddr(t), "lock": testutil.FreeAddr(t), "spread": c.replica().addr}
-	for _, kind := range all[:2] {
+	all := []string{"classes", "elect", "lock", "spread"}
+	targets := map[string]string{"spread": c.replica().addr}
+	for _, kind := range all[:3] {
+		targets[kind] = testutil.FreeAddr(t)
 		c.start(os.Args[0], kind, targets[kind], c.ttl.String())
 	}
 	m := c.monitor(minute, targets)
@@ -143,4 +159,47 @@ func TestOutagePages(t *testing.T) {
 	}
 	c.signalMajority(syscall.SIGCONT)
 	until(t, "the end of all pages", func() bool { return len(m.jobs(paging)) == 0 })
+}
+
+// The dashboard's panels by key class show each class, or a single series if the service defines none.
+func TestDashboardShowsKeyClasses(t *testing.T) {
+	c := newCluster(t, 2*time.Second, "prometheus")
+	classes := map[string][]string{"classes": {"invoices", "orders"}, "lock": {"unclassified"}}
+	targets := make(map[string]string)
+	for kind := range classes {
+		targets[kind] = testutil.FreeAddr(t)
+		c.start(os.Args[0], kind, targets[kind], c.ttl.String())
+	}
+	m := c.monitor(time.Second, targets)
+
+	for _, title := range []string{"Wait time by key class", "Hold time by key class", "Refused calls by key class"} {
+		for job, want := range classes {
+			variables := strings.NewReplacer("$job", job, "$instance", ".*", "$__rate_interval", "1m")
+			query := variables.Replace(panelQuery(t, title)) + " > 0"
+			until(t, fmt.Sprintf("%q to show %v", title, want), func() bool {
+				return slices.Equal(m.labelValues("redlock_key_class", query), want)
+			})
+		}
+	}
+}
+
+// panelQuery returns the first query of the dashboard's panel with the given title.
+func panelQuery(t *testing.T, title string) string {
+	text, err := os.ReadFile("../../docs/monitoring/dashboard.json")
+	must(t, err)
+	var dashboard struct {
+		Panels []struct {
+			Title   string
+			Targets []struct{ Expr string }
+		}
+	}
+	must(t, json.Unmarshal(text, &dashboard))
+
+	for _, panel := range dashboard.Panels {
+		if panel.Title == title {
+			return panel.Targets[0].Expr
+		}
+	}
+	t.Fatalf("the dashboard has no panel %q", title)
+	return ""
 }

@@ -103,7 +103,7 @@ func serveUntilSignal(listener net.Listener, handler http.Handler, spreader *red
 }
 
 // newMetrics returns a locker observer and a handler that exposes its metrics to Prometheus.
-func newMetrics() (*redlock.Observer, http.Handler, error) {
+func newMetrics(options ...otelredlock.Option) (*redlock.Observer, http.Handler, error) {
 	registry := prometheus.NewRegistry()
 	reader, err := exporter.New(exporter.WithRegisterer(registry))
 	if err != nil {
@@ -111,6 +111,6 @@ func newMetrics() (*redlock.Observer, http.Handler, error) {
 	}
 
 	provider := metric.NewMeterProvider(metric.WithReader(reader))
-	observer := otelredlock.Observer(otelredlock.WithMeterProvider(provider))
+	observer := otelredlock.Observer(append(options, otelredlock.WithMeterProvider(provider))...)
 	return observer, promhttp.HandlerFor(registry, promhttp.HandlerOpts{}), nil
 }

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -368,7 +369,7 @@ func TestOptions(t *testing.T) {
 	}, otelredlock.WithKeys(), otelredlock.WithAttributes(attribute.String("deployment", "prod")))
 }
 
-// Alerts fire when they should, and only then.
+// Alerts fire when they should, and only then. Key classes change neither when they fire nor their labels.
 func TestAlerts(t *testing.T) {
 	promtool, err := exec.LookPath("promtool")
 	if err != nil {
@@ -377,23 +378,42 @@ func TestAlerts(t *testing.T) {
 		}
 		t.Skip(err)
 	}
-	if out, err := exec.Command(promtool, "test", "rules", "../../docs/monitoring/alerts_test.yml").CombinedOutput(); err != nil {
-		t.Errorf("%v\n%s", err, out)
+
+	tests := readDoc(t, "monitoring/alerts_test.yml")
+	unclassified := regexp.MustCompile(`(series: 'redlock_(?:lock|lease|queue)_\w+\{)(job=)`)
+	classified := unclassified.ReplaceAllString(tests, `${1}redlock_key_class="orders",${2}`)
+	if classified == tests {
+		t.Fatal("found no series to add a class to")
 	}
+
+	for name, tests := range map[string]string{"as written": tests, "with classes": classified} {
+		dir := t.TempDir()
+		for file, text := range map[string]string{"alerts.yml": readDoc(t, "monitoring/alerts.yml"), "tests.yml": tests} {
+			if err := os.WriteFile(filepath.Join(dir, file), []byte(text), 0o600); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if out, err := exec.Command(promtool, "test", "rules", filepath.Join(dir, "tests.yml")).CombinedOutput(); err != nil {
+			t.Errorf("%s: %v\n%s", name, err, out)
+		}
+	}
+}
+
+// readDoc returns the contents of a file in the manual.
+func readDoc(t *testing.T, name string) string {
+	text, err := os.ReadFile("../../docs/" + name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(text)
 }
 
 // The docs list every instrument with its kind. The alert rules and the dashboard
 // use instruments and values that exist.
 func TestDocsRulesAndDashboardAgree(t *testing.T) {
-	read := func(name string) string {
-		text, err := os.ReadFile("../../docs/" + name)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return string(text)
-	}
-	page, used := read("monitoring/README.md"), read("monitoring/alerts.yml")+read("monitoring/dashboard.json")
-	known := map[string]bool{"redlock_op": true, "redlock_outcome": true, "redlock_node": true, "redlock_shared": true, "redlock_prefix": true}
+	page, used := readDoc(t, "monitoring/README.md"), readDoc(t, "monitoring/alerts.yml")+readDoc(t, "monitoring/dashboard.json")
+	known := map[string]bool{"redlock_op": true, "redlock_outcome": true, "redlock_node": true, "redlock_shared": true, "redlock_prefix": true,
+		"redlock_key_class": true}
 	observe(t, func(t *testing.T, o *observed) {
 		_ = o.lock(o.Locker(o.cfg), "k").Unlock(t.Context())
 		o.cfg.Observer.Spread(t.Context(), redlock.Share{Prefix: "bots/"})
@@ -429,14 +449,14 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 			t.Errorf("a rule or a panel uses %s, which is not measured", name)
 		}
 	}
-	packageComment, _, _ := strings.Cut(read("../redlock/otelredlock/otelredlock.go"), "\npackage ")
+	packageComment, _, _ := strings.Cut(readDoc(t, "../redlock/otelredlock/otelredlock.go"), "\npackage ")
 	for _, value := range regexp.MustCompile(`redlock_[a-z]+!?=\\?"([a-z_]+)`).FindAllStringSubmatch(used, -1) {
 		if !strings.Contains(packageComment, `"`+value[1]+`"`) {
 			t.Errorf("a rule or a panel uses %s, which the package comment does not explain", value[0])
 		}
 	}
 	for _, alert := range regexp.MustCompile(`alert: (\w+)`).FindAllStringSubmatch(used, -1) {
-		if !strings.Contains(read("troubleshooting.md"), "| `"+alert[1]+"` |") {
+		if !strings.Contains(readDoc(t, "troubleshooting.md"), "| `"+alert[1]+"` |") {
 			t.Errorf("docs/troubleshooting.md does not explain the alert %s", alert[1])
 		}
 	}

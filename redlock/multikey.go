@@ -13,9 +13,12 @@ import (
 	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
-// LockAll is like [Locker.Lock], but acquires either all of the keys or none. Calls with
-// overlapping keys do not deadlock. The lease's fencing token is larger than that of every earlier
-// holder of any of the keys.
+// LockAll is like [Locker.Lock], but returns one lease on all of the keys. After an error, the caller holds
+// none of them. The lease's fencing token is larger than that of every earlier holder of any of the keys.
+//
+// While LockAll waits for a key, it holds the keys that sort before it, as in [slices.Sort]. Calls with
+// overlapping keys therefore do not deadlock each other. However, code that locks one of the keys while it
+// holds another must also lock them in sorted order, or it can deadlock with LockAll until one call gives up.
 //
 // LockAll accepts 1 to 64 distinct keys, or only one in [Plain] mode, and ignores duplicates.
 func (l *Locker) LockAll(ctx context.Context, keys ...string) (*Lease, error) {

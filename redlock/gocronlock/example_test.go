@@ -44,18 +44,25 @@ func ExampleNewLocker() {
 		close(done)
 	}
 
+	const interval = time.Hour
 	for range 3 { // processes
 		scheduler, err := gocron.NewScheduler(gocron.WithDistributedLocker(gocronlock.NewLocker(locker, 5*time.Second)))
 		if err != nil {
 			log.Fatal(err)
 		}
-		_, err = scheduler.NewJob(gocron.DurationJob(time.Minute), gocron.NewTask(report), gocron.WithName("report"),
-			gocron.WithStartAt(gocron.WithStartImmediately()))
+
+		// Without this option, each process would count the interval from its own start, and run the job itself.
+		aligned := gocron.WithStartAt(gocron.WithStartDateTimePast(time.Now().Truncate(interval)))
+		job, err := scheduler.NewJob(gocron.DurationJob(interval), gocron.NewTask(report), gocron.WithName("report"), aligned)
 		if err != nil {
 			log.Fatal(err)
 		}
 		scheduler.Start()
 		defer scheduler.Shutdown()
+
+		if err := job.RunNow(); err != nil { // only so that this example need not wait for the next hour
+			log.Fatal(err)
+		}
 	}
 	<-done
 	// Output: reporting

@@ -11,10 +11,10 @@ import (
 
 // This file ends a lease at its holder's request, and waits for the nodes to confirm that.
 
-// Unlock releases the lock, and waits for a majority of the nodes to acknowledge the release. It gives up
-// after 2 s if they refuse connections, and within the TTL if they are slow or hung. Even if ctx is already
-// canceled, Unlock tries for up to [Config.NodeTimeout]. It may instead hand the lock to a waiting goroutine
-// without contacting the nodes.
+// Unlock releases the lock, and waits for a majority of the nodes to acknowledge the release. It gives
+// up after 2 s if they refuse connections. If they are slow or hung, it gives up within the TTL, or
+// [Config.NodeTimeout] if that is longer. Even if ctx is already canceled, Unlock tries for up to
+// NodeTimeout. It may instead hand the lock to a waiting goroutine without contacting the nodes.
 //
 // The lease always ends. The error matches [ErrLost] or [ErrUnlocked] if it had already ended, and
 // [ErrNoQuorum] if too few nodes responded. In the last case the release continues in the

@@ -43,9 +43,10 @@ func (h Health) Granting() int {
 	return count
 }
 
-// Check asks every node whether it can grant locks now, and returns a nil error if a majority can.
-// It waits about [Config.NodeTimeout] for a node that does not respond. Treat any error as "not
-// ready".
+// Check asks every node whether it can grant locks now, and returns a nil error if a majority can. It
+// waits about [Config.NodeTimeout] for a node that does not respond, and not at all for one that
+// refuses connections. On slow nodes, it can block for about ten times NodeTimeout, or 5 s by default.
+// Treat any error as "not ready".
 //
 // If the Locker is closed or has an invalid setting, Check returns only that error. Otherwise Health
 // describes every node, and an error matches [ErrNoQuorum], unless ctx was done before the nodes could

@@ -26,8 +26,9 @@ type Holder struct {
 	Readers int // number of readers; those that share a lease count as one
 }
 
-// Holder reports who holds key, normally after one round trip. The result may already be out of
-// date, so it is suitable for routing a request, but never replaces holding the lock.
+// Holder reports who holds key, normally after one round trip. If too many nodes are down, hung or
+// slow, it blocks like [Locker.Check]. The result may already be out of date, so it is suitable for
+// routing a request, but never replaces holding the lock.
 //
 // In a [Plain] client, the Name of a running holder is its owner ID, even if that holder uses [Fenced]
 // mode. The same applies to a [HeldError].

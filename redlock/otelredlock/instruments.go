@@ -7,7 +7,7 @@ import (
 	"go.opentelemetry.io/otel/metric"
 )
 
-// instruments holds the metric instruments, which are documented in docs/monitoring/README.md.
+// instruments holds the metric instruments, which are documented in the package comment.
 type instruments struct {
 	lock     metric.Float64Histogram
 	rounds   metric.Int64Histogram

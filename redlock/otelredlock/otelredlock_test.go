@@ -408,10 +408,11 @@ func readDoc(t *testing.T, name string) string {
 	return string(text)
 }
 
-// The docs list every instrument with its kind. The alert rules and the dashboard
+// The package comment lists every instrument with its kind. The alert rules and the dashboard
 // use instruments and values that exist.
 func TestDocsRulesAndDashboardAgree(t *testing.T) {
-	page, used := readDoc(t, "monitoring/README.md"), readDoc(t, "monitoring/alerts.yml")+readDoc(t, "monitoring/dashboard.json")
+	packageComment := readDoc(t, "../redlock/otelredlock/doc.go")
+	used := readDoc(t, "monitoring/alerts.yml") + readDoc(t, "monitoring/dashboard.json")
 	known := map[string]bool{"redlock_op": true, "redlock_outcome": true, "redlock_node": true, "redlock_shared": true, "redlock_prefix": true,
 		"redlock_key_class": true}
 	observe(t, func(t *testing.T, o *observed) {
@@ -430,8 +431,8 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 			if m.Unit == "s" {
 				name += "_seconds"
 			}
-			if row := fmt.Sprintf("| `%s` | %s |", m.Name, kind); !strings.Contains(page, row) {
-				t.Errorf("docs/monitoring/README.md lacks %q", row)
+			if row := fmt.Sprintf("- %s (%s", m.Name, kind); !strings.Contains(packageComment, row) {
+				t.Errorf("the package comment lacks %q", row)
 			}
 			if !strings.Contains(used, name) {
 				t.Errorf("no alert and no panel uses %s", name)
@@ -440,8 +441,9 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 				known[name+suffix] = true
 			}
 		}
-		if rows := strings.Count(page, "\n| `redlock."); rows != len(instruments) {
-			t.Errorf("docs/monitoring/README.md has %d rows, want %d instruments", rows, len(instruments))
+		rows := len(regexp.MustCompile(`- redlock\.\S+ \(`).FindAllString(packageComment, -1))
+		if rows != len(instruments) {
+			t.Errorf("the package comment has %d rows, want %d instruments", rows, len(instruments))
 		}
 	})
 	for _, name := range regexp.MustCompile(`redlock_[a-z_]+`).FindAllString(used, -1) {
@@ -449,15 +451,14 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 			t.Errorf("a rule or a panel uses %s, which is not measured", name)
 		}
 	}
-	packageComment, _, _ := strings.Cut(readDoc(t, "../redlock/otelredlock/otelredlock.go"), "\npackage ")
 	for _, value := range regexp.MustCompile(`redlock_[a-z]+!?=\\?"([a-z_]+)`).FindAllStringSubmatch(used, -1) {
 		if !strings.Contains(packageComment, `"`+value[1]+`"`) {
 			t.Errorf("a rule or a panel uses %s, which the package comment does not explain", value[0])
 		}
 	}
-	for _, alert := range regexp.MustCompile(`alert: (\w+)`).FindAllStringSubmatch(used, -1) {
-		if !strings.Contains(readDoc(t, "troubleshooting.md"), "| `"+alert[1]+"` |") {
-			t.Errorf("docs/troubleshooting.md does not explain the alert %s", alert[1])
+	for _, rule := range strings.Split(readDoc(t, "monitoring/alerts.yml"), "- alert: ")[1:] {
+		if !strings.Contains(rule, " description: ") || !strings.Contains(rule, " runbook: ") {
+			t.Errorf("the alert %s lacks a description or a runbook", strings.Fields(rule)[0])
 		}
 	}
 }

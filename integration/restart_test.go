@@ -201,7 +201,8 @@ func (s *site) giveBack(masters []*machine) {
 
 // stopHook returns the manual's stop hook for a Sentinel group or a cluster.
 func (s *site) stopHook(procedure string) string {
-	script := strings.NewReplacer("/proc/1/fd/1", "/dev/stdout", "$HOSTNAME.SERVICE", "10.0.0.1").Replace(s.commandsOf(restartPods, 1))
+	script := read(s.t, "../examples/kubernetes/before-stop")
+	script = strings.NewReplacer("/proc/1/fd/1", "/dev/stdout", "$HOSTNAME.SERVICE", "10.0.0.1").Replace(script)
 	if procedure == restartCluster {
 		address := regexp.MustCompile(`REDLOCK_ADDRS=.*`)
 		script, _, _ = strings.Cut(address.ReplaceAllLiteralString(script, address.FindString(s.commandsOf(procedure, 1))), "until ")
@@ -215,10 +216,7 @@ func (s *site) stopHook(procedure string) string {
 // and waits only for its readiness probe.
 func (s *site) rollOut(procedure string, servers []*machine) {
 	s.follow(restartPods,
-		func(st *step) {
-			st.says("/etc/redlock/before-stop")
-			st.typed = true
-		},
+		func(st *step) { st.says("/etc/redlock/before-stop") },
 		func(st *step) {
 			st.typed = true
 			found := regexp.MustCompile(`command: \[sh, (?:-c, '(.*)'|/etc/redlock/before-stop)\]`).FindAllStringSubmatch(st.commands, -1)

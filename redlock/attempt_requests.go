@@ -104,9 +104,12 @@ func (a *attempt) renewalRequest(now clock.Instant, e *protocol.Effect) *node.Re
 	return r
 }
 
-// renewalTTL returns the TTL that a renewal sets. A job's key lasts until a fixed time after its grant,
-// so that the next scheduled run finds it free even if this one never records its end. A pause during the
-// grant postpones that time, because it cannot be told from a pause before the call.
+// renewalTTL returns the TTL that a renewal sets. A job's key must expire keepTTL after its grant, so that the
+// next run finds it free even if this one crashes. Each renewal therefore asks only for the time that remains,
+// or for the lease's own TTL if that is longer.
+//
+// If the machine was paused while it acquired the key, the pause may have come before the grant. Counting it
+// could free the key early and let the job run twice, so the age then starts when the lease was acquired.
 func (a *attempt) renewalTTL(now clock.Instant) time.Duration {
 	age := a.machine.LeastAge(now).Truncate(time.Millisecond)
 	return max(a.machine.KeyTTL(now), a.keepTTL-age)

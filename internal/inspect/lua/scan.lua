@@ -23,7 +23,7 @@ local function wanted(key)
   return of_caller and begins(key, prefix)
 end
 
-local page = redis.call('SCAN', cursor, 'COUNT', page_size, 'TYPE', 'string')
+local page = scan_strings(cursor, page_size)
 local reply = {page[1], #page[2], ''}
 
 -- add_if_lock returns an error if the scan cannot continue.

@@ -30,7 +30,7 @@ local KEYS, ARGV, redis = (function(prefix, given, server)
         return call(name, first, prefix .. (...))
       elseif name == 'SCAN' then
         local page = call(name, first, 'MATCH', prefix .. '*', ...)
-        for i, key in ipairs(page[2]) do
+        for i, key in ipairs(page[2] or {}) do -- an error has no keys
           page[2][i] = string.sub(key, #prefix + 1)
         end
         return page

@@ -1,0 +1,76 @@
+package main
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/alicebob/miniredis/v2/server"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+)
+
+// This file runs the subcommands that vouch for a node on imitations of old servers.
+
+// imitateRedis5 makes a node reject the options that came with Redis 6.0 and 6.2.
+func imitateRedis5(n *memory.Node) {
+	newer := map[string][]string{
+		"SET": {"GET", "KEEPTTL", "EXAT", "PXAT"}, "SCAN": {"TYPE"}, "ZADD": {"GT", "LT"}, "ZRANGE": {"BYSCORE", "REV"},
+	}
+	n.SetInfo(map[string]string{"redis_version": "5.0.14"})
+	n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+		if slices.ContainsFunc(args, func(arg string) bool { return slices.Contains(newer[cmd], arg) }) {
+			c.WriteError("ERR syntax error")
+			return true
+		}
+		return n.Answer(c, cmd, args...)
+	})
+}
+
+// imitateRedis4 makes a node reject writes in a script that has read the clock, as every grant does.
+func imitateRedis4(n *memory.Node) {
+	n.SetInfo(map[string]string{"redis_version": "4.0.14"})
+	n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+		if memory.Writes(cmd) {
+			c.WriteError("@user_script: 1: Write commands not allowed after non deterministic commands.")
+			return true
+		}
+		return n.Answer(c, cmd, args...)
+	})
+}
+
+// A server without the newer options grants locks, whether it is initialized or joins later.
+func TestOldServersGrantLocks(t *testing.T) {
+	for _, setup := range [][]string{{"init", "-a", "d,e"}, {"nodes", "set", "d,e", "--yes"}} {
+		inWorld(t, func(w *world) {
+			for _, n := range w.nodes[3:] {
+				imitateRedis5(n)
+				n.HSet("cart", "item", "1") // A scan must skip it.
+				n.SetTTL("cart", 30*time.Second)
+			}
+			w.must(setup...)
+
+			w.must("lock", "-a", "d,e", "--wait", "1s", "orders/42")
+			w.expect(w.run("list", "-a", "d,e"), exitPass, "orders/42")
+			w.expect(w.run("doctor", "-a", "d,e"), exitPass, "runs Redis 5.0.14", "problems: 0, warnings: 1")
+		})
+	}
+}
+
+// Nothing vouches for a server that cannot run the scripts, and the errors name both versions.
+func TestTooOldServersAreRefused(t *testing.T) {
+	inWorld(t, func(w *world) {
+		imitateRedis4(w.nodes[3])
+		for _, args := range [][]string{
+			{"init", "-a", "d"}, {"status", "-a", "d"}, {"status", "-a", "d", "--ready", "d"}, {"doctor", "-a", "d"},
+			{"nodes", "-a", "d"}, {"nodes", "set", "a,b,d", "--yes"}, {"lock", "-a", "d", "--wait", "1s", "k"},
+		} {
+			o := w.run(args...)
+			if o.code == exitPass {
+				w.Errorf("%q: got %+v", args, o)
+			}
+			w.expect(o, o.code, "4.0.14", "6.2")
+		}
+		w.expect(w.run("status"), exitPass, "3 of 3")
+	})
+}

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"os/exec"
@@ -10,10 +11,13 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/alicebob/miniredis/v2"
+	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // After the README's init command, its program locks on five new masters at the addresses of make up, even if
@@ -30,6 +34,7 @@ func TestFirstExampleOfTheREADME(t *testing.T) {
 	if !found {
 		t.Fatal("README.md lacks the command that marks the servers as new")
 	}
+	args = strings.Replace(args, " --durable", "", 1) // These nodes have no disk.
 	published := regexp.MustCompile(`"(127\.0\.0\.1:\d+):6379"`).FindAllStringSubmatch(read(t, "../../docker-compose.yml"), -1)
 	if len(published) != 5 {
 		t.Fatalf("docker-compose.yml publishes %d ports, want 5", len(published))
@@ -50,6 +55,75 @@ func TestFirstExampleOfTheREADME(t *testing.T) {
 		}
 	}
 	wantPrinted(t, program, output)
+}
+
+// With only redis-server, the README leads to a lock, and to another after all servers have restarted.
+func TestServersOfTheREADME(t *testing.T) {
+	if _, err := exec.LookPath("redis-server"); err != nil || testing.Short() {
+		t.Skip("it waits for real servers; ", err)
+	}
+	t.Parallel()
+	var addrs, pairs []string
+	for port := 7101; port <= 7105; port++ {
+		free := testutil.FreePort(t)
+		addrs = append(addrs, "127.0.0.1:"+free)
+		pairs = append(pairs, fmt.Sprint(port), free)
+	}
+	local := strings.NewReplacer(append(pairs, "go run ./cmd/redlock init", "redlock init --node-timeout 5s")...)
+	source, output, _ := readmeExample(t)
+	program := buildProgram(t, local.Replace(source))
+
+	commands := regexp.MustCompile("(?s)```sh\n(for port .*?)```.*?```sh\n(.*?)```.*?`(kill .*?)`").FindStringSubmatch(read(t, "../../README.md"))
+	if commands == nil {
+		t.Fatal("README.md lacks the commands that start, initialize and stop the servers")
+	}
+	start, initialize, stop := commands[1], commands[2], commands[3]
+
+	dir := t.TempDir()
+	run := func(script string, wantUp bool) {
+		shell := exec.Command("sh", "-ec", local.Replace(script))
+		shell.Dir = dir
+		shell.Env = append(os.Environ(), "LC_ALL=C") // see testutil.StartRedis
+		if out, err := shell.CombinedOutput(); err != nil {
+			t.Fatalf("%s: %v\n%s", script, err, out)
+		}
+		for _, addr := range addrs {
+			testutil.Until(t, addr+" to start or stop", func() bool { return isUp(addr) == wantUp })
+		}
+	}
+	defer run(stop, false)
+
+	run(start, true)
+	run(initialize, true)
+	wantPrinted(t, program, output)
+
+	run(stop, false)
+	run(start, true)
+	wantPrinted(t, program, output)
+}
+
+// isUp reports whether a server has loaded its data and responds.
+func isUp(addr string) bool {
+	client := redis.NewClient(&redis.Options{Addr: addr, MaxRetries: -1, DialerRetries: 1, ReadTimeout: time.Minute})
+	defer client.Close()
+	return client.DBSize(context.Background()).Err() == nil
+}
+
+// The last line of make test says whether the container test was skipped, and a failure is not hidden.
+func TestMakeTestReportsASkip(t *testing.T) {
+	t.Parallel()
+	for result, want := range map[string]string{"PASS": "passed. ", "SKIP": "container test was skipped", "FAIL": "--- FAIL"} {
+		fake := filepath.Join(t.TempDir(), "go")
+		script := fmt.Sprintf(`[ "$1" = test ] || exit 0; echo "--- %s: TestKilledContainers (0.00s)"; [ %[1]s != FAIL ]`, result)
+		testutil.Must(t, os.WriteFile(fake, []byte(script), 0o600))
+
+		out, err := exec.Command("make", "-C", "../..", "-j1", "--no-print-directory", "test-containers", "test-summary",
+			"GO=sh "+fake, "CONTAINER_LOG="+fake+".log").Output()
+		lines := strings.Split(strings.TrimSpace(string(out)), "\n")
+		if !strings.Contains(lines[len(lines)-1], want) || (err != nil) != (result == "FAIL") {
+			t.Errorf("%s: got %v and %q, want %q in the last line", result, err, out, want)
+		}
+	}
 }
 
 // make up initializes the nodes only once they respond. This stand-in for go fails to reach them at first.

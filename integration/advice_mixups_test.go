@@ -2,7 +2,10 @@ package main
 
 import (
 	"fmt"
+	"os"
 	"regexp"
+	"runtime"
+	"slices"
 	"strings"
 
 	"github.com/quorumlock/quorumlock/internal/inspect/advice"
@@ -22,6 +25,42 @@ var mixupAdvice = []adviceRow{
 			s.exportAddresses(addresses(s.nodes))
 			s.separate(s.numbers(4))
 		},
+	},
+	{
+		name: "a former server", says: says(advice.StopFormer), slow: true, emptiesNode: true,
+		provoke: reviveFormerServer,
+		follow: func(s *site, text string) {
+			shutDown(s.machineIn(s.quote(text, `shut down \S+`)))
+			s.exportAddresses(addresses(s.nodes))
+		},
+	},
+	{
+		name: "a clone of a former server", says: says(advice.StopFormer), procedure: separateClone, slow: true, emptiesNode: true,
+		provoke: reviveFormerServer,
+		follow: func(s *site, _ string) {
+			s.exportAddresses(addresses(s.nodes))
+			s.separate(s.numbers(4))
+		},
+	},
+	{
+		name: "a shared directory", says: says(advice.SeparateDirectories), procedure: ownDirectories, slow: true, emptiesNode: true,
+		setUp: func(s *site) {
+			if runtime.GOOS != "linux" {
+				s.t.Skip("doctor compares directories only on Linux")
+			}
+			shareDirectory(s)
+		},
+		follow: func(s *site, _ string) { s.separateDirectories(s.nodes[0]) },
+	},
+	{
+		name: "a restart in a shared directory", says: says(advice.EmptyCopy), procedure: ownDirectories, slow: true, emptiesNode: true,
+		setUp: shareDirectory,
+		provoke: func(s *site) {
+			shutDown(s.nodes[0])
+			rewrite(s.nodes[1])
+			boot(s.nodes[0])
+		},
+		follow: func(s *site, text string) { s.separateDirectories(s.machineIn(s.quote(text, `restart \S+`))) },
 	},
 	{
 		name: "swapped addresses", says: says(advice.RelistSwapped), procedure: changeNodes, slow: true,
@@ -65,6 +104,60 @@ var mixupAdvice = []adviceRow{
 		},
 		follow: func(s *site, text string) { s.switchClients(func() { useClientsAddresses(s, text) }) },
 	},
+}
+
+// machineIn returns the machine whose address ends text.
+func (s *site) machineIn(text string) *machine {
+	s.t.Helper()
+	at := slices.IndexFunc(s.machines, func(m *machine) bool { return strings.HasSuffix(text, m.addr()) })
+	if at < 0 {
+		s.t.Fatalf("%q names no machine", text)
+	}
+	return s.machines[at]
+}
+
+// reviveFormerServer replaces the first node's server, and gives the shell a fourth machine that has the old one's data.
+func reviveFormerServer(s *site) {
+	startCopies(s.nodes[:1], s.numbers(4))
+	crash(s.nodes[0])
+	startEmpty(s.nodes[0])
+	s.exits(0, "until redlock doctor; do sleep 5; done")
+	s.exportAddresses(addresses(s.numbers(4, 2, 3)))
+}
+
+const ownDirectories = "Give each server its own directory"
+
+// shareDirectory sets up three masters, of which the first two have the same data directory.
+func shareDirectory(s *site) {
+	shared := s.path("shared")
+	testutil.Must(s.t, os.Mkdir(shared, 0o700))
+	for _, m := range s.numbers(1, 2) {
+		m.sharedDir = shared
+		boot(m) // Two servers cannot create the append-only file at the same time.
+		shutDown(m)
+	}
+	s.setUp(3)
+}
+
+// separateDirectories follows the procedure for first, and then for each server that is left in the shared directory.
+func (s *site) separateDirectories(first *machine) {
+	s.follow(ownDirectories,
+		func(st *step) {
+			st.typed = true
+			s.try(st.commands) // Doctor fails if it finds a copy.
+		},
+		func(*step) {
+			shutDown(first)
+			first.sharedDir = ""
+			startEmpty(first)
+		},
+		typed,
+		func(*step) {
+			if at := slices.IndexFunc(s.nodes, func(m *machine) bool { return m.sharedDir != "" }); at >= 0 {
+				s.separateDirectories(s.nodes[at])
+			}
+		},
+	)
 }
 
 // vacateSecond loses the first node, and moves the second node's server to its address.

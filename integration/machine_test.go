@@ -35,9 +35,10 @@ type machine struct {
 	ownConf    string // replaces the site's redis.conf; written once, since the server may rewrite it
 	isSentinel bool
 
-	password string         // replaces the clients' password file, if set
-	program  string         // replaces redis-server, if set
-	clock    *testbed.Clock // replaces the machine's clock, if set
+	password  string         // replaces the clients' password file, if set
+	program   string         // replaces redis-server, if set
+	sharedDir string         // replaces dir as the data directory, if set
+	clock     *testbed.Clock // replaces the machine's clock, if set
 
 	cmd     *exec.Cmd
 	process *testbed.Worker // nil if no server is running
@@ -87,7 +88,7 @@ func (m *machine) conf() string {
 	lines := []string{
 		cmp.Or(m.ownConf, s.conf),
 		"bind " + m.host,
-		"dir " + m.dir,
+		"dir " + cmp.Or(m.sharedDir, m.dir),
 		"logfile log",
 		"unixsocket " + filepath.Join(m.dir, "socket"), // for the test's own connections
 	}

@@ -7,11 +7,13 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/alicebob/miniredis/v2"
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/access"
@@ -127,5 +129,52 @@ func (s tlsServers) wantWarnings(url string, want ...string) {
 	}
 	if !slices.Equal(slices.Sorted(slices.Values(got)), slices.Sorted(slices.Values(want))) {
 		s.Errorf("got warnings about %q, want %q: %s", got, want, text)
+	}
+}
+
+// doctor mentions a connection without TLS once, and only in its report, because cron mails any other output.
+func TestDoctorReportsClearText(t *testing.T) {
+	t.Parallel()
+	list := miniredis.RunT(t).Addr() + ",rediss://" + testutil.FreeAddr(t)
+	for _, mode := range []string{"--plain=false", "--plain"} {
+		var stdout, stderr testutil.Buffer
+		execute(t.Context(), []string{"doctor", "--json", "--node-timeout=5s", mode, "-a", list}, &stdout, &stderr)
+		if strings.Count(stdout.String(), `"check":"tls","level":"warning"`) != 1 || stderr.String() != "" {
+			t.Errorf("%s: got the report %s and the messages %q", mode, &stdout, &stderr)
+		}
+	}
+}
+
+// doctor warns about servers that would load each other's files, and about no others.
+func TestDoctorFindsASharedDirectory(t *testing.T) {
+	if _, err := exec.LookPath("redis-server"); err != nil || runtime.GOOS != "linux" || testing.Short() {
+		t.Skip("it needs real servers on Linux; ", err)
+	}
+	t.Parallel()
+	for name, c := range map[string]struct {
+		both, second []string // flags
+		want         int
+	}{
+		"snapshots":               {want: 1},
+		"one writes snapshots":    {second: []string{"--save", ""}, want: 1},
+		"append-only files":       {both: []string{"--appendonly", "yes", "--save", ""}, want: 1},
+		"no persistence":          {both: []string{"--save", ""}},
+		"separate directories":    {second: []string{"--dir", t.TempDir()}},
+		"separate snapshots":      {second: []string{"--dbfilename", "own.rdb"}},
+		"snapshots are not read":  {both: []string{"--appendonly", "yes"}, second: []string{"--appendfilename", "own.aof"}},
+		"CONFIG is not available": {both: []string{"--rename-command", "CONFIG", ""}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			args := []string{"doctor", "--json", "--node-timeout=5s"}
+			for _, own := range [][]string{nil, c.second} {
+				port := testutil.FreePort(t)
+				testutil.StartRedis(t, slices.Concat([]string{"--bind", "127.0.0.1", "--port", port, "--dir", dir}, c.both, own)...)
+				args = append(args, "-a", "127.0.0.1:"+port)
+			}
+			if _, report := output(t, t.Context(), args...); strings.Count(report, `"check":"directory"`) != c.want {
+				t.Errorf("got %s, want %d findings about the directory", report, c.want)
+			}
+		})
 	}
 }

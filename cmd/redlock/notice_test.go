@@ -72,7 +72,7 @@ func TestQuietKeepsWarningsOfRisks(t *testing.T) {
 func TestClearTextIsReported(t *testing.T) {
 	t.Parallel()
 	list := miniredis.RunT(t).Addr() + ",rediss://127.0.0.1:" + testutil.FreePort(t)
-	for _, line := range []string{"doctor", "doctor --plain", "status", "nodes", "init"} {
+	for _, line := range []string{"status", "nodes", "init"} {
 		_, text := output(t, t.Context(), append(strings.Fields(line), "-a", list)...)
 		if strings.Count(text, "connected to 127.0.0.1") != 1 {
 			t.Errorf("%s: got %s", line, text)

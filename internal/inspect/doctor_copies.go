@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/quorumlock/quorumlock/internal/inspect/advice"
+	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 )
 
@@ -38,10 +39,34 @@ func (t twins) byAge() (older, newer endpoint) {
 	return t[0], t[1]
 }
 
+// remedy returns the advice for the twins. It names the server to stop if their data tells, because stopping
+// the other one can stop all locking.
+func (t twins) remedy() advice.Do {
+	if former, successor := t.byAge(); former.Generation != "" && former.Generation < successor.Generation {
+		return advice.StopFormer.With(former.addr, successor.addr)
+	}
+
+	// Servers that share a directory all load the data of the one that wrote last.
+	switch {
+	case t[0].isAtOtherNode():
+		return advice.EmptyCopy.With(t[0].addr, advice.SeparateCopy)
+	case t[1].isAtOtherNode() || t[1].isGiven():
+		return advice.EmptyCopy.With(t[1].addr, advice.SeparateCopy)
+	}
+	return advice.SeparateCopy
+}
+
+// isAtOtherNode reports whether the server's own list assigns its address to another node.
+func (e endpoint) isAtOtherNode() bool {
+	return slices.ContainsFunc(membersOf(e.Conf), func(m members.Member) bool {
+		return m.ID != e.ID && slices.Contains(m.Addrs, e.addr)
+	})
+}
+
 // checkCopies reports the result of [Deployment.findCopies].
 func checkCopies(copies []twins) (found findings) {
 	for _, t := range copies {
-		found.add("copy", Problem, t.String(), copyWhy, advice.SeparateCopy)
+		found.add("copy", Problem, t.String(), copyWhy, t.remedy())
 	}
 	return found
 }
@@ -60,7 +85,7 @@ func (d *Deployment) RefuseCopies(ctx context.Context) error {
 // copyError returns an error if it finds a running copy of a node.
 func (d *Deployment) copyError(ctx context.Context) error {
 	if copies := d.findCopies(ctx, d.readAddresses(ctx)); len(copies) > 0 {
-		return fmt.Errorf("%v: %v", copies[0], advice.SeparateCopy)
+		return fmt.Errorf("%v: %v", copies[0], copies[0].remedy())
 	}
 	return nil
 }

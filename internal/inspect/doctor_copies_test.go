@@ -3,12 +3,14 @@ package inspect
 import (
 	"context"
 	"net"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 	"github.com/quorumlock/quorumlock/internal/inspect/sentinel"
 	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/memory"
@@ -111,6 +113,56 @@ func TestCopiesAreFound(t *testing.T) {
 					n.Errorf("the other servers have changed from\n%s\nto\n%s", before, after)
 				}
 			})
+		})
+	}
+}
+
+// Doctor names the server that has been replaced, whichever of the two it is given first.
+func TestFormerServerIsNamed(t *testing.T) {
+	for _, given := range []string{"abcp", "pabc", "pbc"} {
+		onNetwork(t, "abc", "x", func(n *network) {
+			n.storeAlias('p')
+			n.replace('a', 'x')
+			held := testutil.Lock(n.T, n.client("abc"), "held")
+
+			want := advice.StopFormer.With("p:6379", "a:6379").String()
+			if found := problemsOf(n.T, n.open(given)); !slices.ContainsFunc(found, func(f Finding) bool { return f.Do == want }) {
+				n.Errorf("%s: got %+v, want the advice %q", given, found, want)
+			}
+
+			n.point('p', nil)
+			if found := problemsOf(n.T, n.open("abc")); len(found) > 0 {
+				n.Errorf("%s: got %+v after following the advice", given, found)
+			}
+			testutil.Must(n, held.Extend(n.Context()))
+		})
+	}
+}
+
+// If all servers have loaded one node's data, doctor says to empty the others, and that restores all nodes.
+func TestServersWithOneNodesData(t *testing.T) {
+	toEmpty := regexp.MustCompile(`share a data directory.* restart (\w):6379`)
+	for _, last := range []string{"a", "b", "c"} {
+		onNetwork(t, "abc", "", func(n *network) {
+			n.clone(strings.Repeat(last, 3), "abc")
+			for _, server := range n.servers {
+				server.Restart(false)
+			}
+
+			for _, f := range problemsOf(n.T, n.open("abc")) {
+				if named := toEmpty.FindStringSubmatch(f.Do); named != nil {
+					n.servers[named[1][0]].Restart(true)
+				}
+			}
+			if n.dump(last) == "" {
+				n.Errorf("the advice has emptied %s, which had its own data", last)
+			}
+
+			n.open("abc").Diagnose(n.Context()) // starts the restart waits
+			time.Sleep(2 * redlock.DefaultMaxTTL)
+			if found := problemsOf(n.T, n.open("abc")); len(found) > 0 {
+				n.Errorf("%s: got %+v after following the advice", last, found)
+			}
 		})
 	}
 }

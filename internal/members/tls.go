@@ -53,13 +53,22 @@ func (g *Group) checkTLS(o *redis.Options, c net.Conn) (isUnencrypted bool) {
 
 func (g *Group) warnOfTLS(message string, o *redis.Options, fix string) {
 	g.mu.Lock()
-	isFirst := !g.warned[message]
-	g.warned[message] = true
+	isFirst := g.weakTLS[message] == ""
+	if isFirst {
+		g.weakTLS[message] = connection.Addr(o)
+	}
 	g.mu.Unlock()
 
 	if isFirst && g.cfg.TLSLogger != nil {
 		g.cfg.TLSLogger.Warn(message, "node", connection.Addr(o), "fix", fix)
 	}
+}
+
+// WeakTLS returns the first address to which [Unencrypted] or [Unverified] has applied, or "".
+func (g *Group) WeakTLS(message string) string {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.weakTLS[message]
 }
 
 // verifiesLess reports whether used omits a check of the server that wanted makes. Either may be nil.

@@ -5,6 +5,14 @@ package advice
 var (
 	SeparateCopy = change("if one of them is a former server of this node, shut it down permanently; if it belongs to a clone, such as staging" +
 		thenSee("Make a clone a separate deployment"))
+	// StopFormer takes the server with the older generation, and its successor. A clone can have either generation.
+	StopFormer = change("unless one of them belongs to a clone, shut down %v permanently, because %v has replaced it; " +
+		"for a clone, such as staging" + thenSee("Make a clone a separate deployment"))
+	// EmptyCopy takes the server that has loaded another node's data, and [SeparateCopy].
+	EmptyCopy = change("if they share a data directory or volume, restart %v in a new, empty one that no other server uses" +
+		see("Give each server its own directory") + "; otherwise, %v")
+	SeparateDirectories = change("move them to separate directories before any of them restarts" + see("Give each server its own directory"))
+
 	RestoreAddress = change("make the address lead to its own node again; only if that node is gone, and this server is not a node of any deployment " +
 		"that is still in use, run DEL quorumlock:meta quorumlock:nodes on it, in the database of its address")
 	KeepOneGroup = change("stop all clients, then restart them with an address that lists only one group or cluster" + see(switchClients))

@@ -33,7 +33,11 @@ func (t *Tap) countOverlap(key, owner string, delta int) {
 	defer t.mu.Unlock()
 	t.ledger.overlaps += delta
 	t.ledger.selected.add(key).Overlaps += delta
-	t.ledger.overlapped[holdID{key, owner}] = delta > 0
+	if delta > 0 {
+		t.ledger.overlapped[holdID{key, owner}] = true
+	} else {
+		delete(t.ledger.overlapped, holdID{key, owner})
+	}
 }
 
 // intercept shows a script to the injector, if there is one. args are the number of keys, the keys, and

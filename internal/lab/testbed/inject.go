@@ -98,7 +98,7 @@ var ErrNoVictim = errors.New("no suitable process was found")
 // Inject executes a plan and returns when all its faults are over. If ctx is canceled, it undoes the
 // active faults and starts no more. It calls notify, one call at a time, whenever an injection changes.
 // clients may be nil unless a fault hits a client, is paced, keeps a gap, or is a Nodes or PlannedFailover
-// fault. The error joins those of the injections.
+// fault. The plan must be in chronological order. The error joins those of the injections.
 func (b *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, notify func(Injection)) error {
 	run := &injector{bed: b, plan: plan, clients: clients, notify: notify, began: time.Now()}
 	for range plan {
@@ -107,6 +107,10 @@ func (b *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, not
 
 	var all multierror.Group
 	for n := range plan {
+		// A long run plans thousands of injections, so each gets its goroutine only when it is due.
+		if !timing.Sleep(ctx, time.Until(run.began.Add(plan[n].From))) {
+			break
+		}
 		all.Go(func() error {
 			err := run.play(ctx, n)
 			close(run.progress[n].over)
@@ -184,13 +188,9 @@ func (r *injector) play(ctx context.Context, number int) (err error) {
 	return err
 }
 
-// awaitTurn waits until an injection is due and no earlier one is in its way. It returns false if ctx is done.
+// awaitTurn waits until no earlier injection is in the way of one that is due. It returns false if ctx is done.
 func (r *injector) awaitTurn(ctx context.Context, number int) bool {
 	i := r.plan[number]
-	if !timing.Sleep(ctx, time.Until(r.began.Add(i.From))) {
-		return false
-	}
-
 	for n, earlier := range r.plan[:number] {
 		if i.keepsGapAfter(earlier) {
 			<-r.progress[n].recovered

@@ -33,13 +33,16 @@ func (b *Bed) Plan(faults []Fault, length time.Duration, seed uint64) ([]Injecti
 		configured[n] = n
 	}
 
+	var active []Injection // the possible ones that are not over yet
 	for _, i := range plan {
+		active = slices.DeleteFunc(active, func(e Injection) bool { return e.Until < i.From })
 		if i.Fault.Kind == Nodes {
 			configured = i.Fault.Configuration()
 		}
-		err := b.choose(&i, configured, random, possible)
+		err := b.choose(&i, configured, random, active)
 		if err == nil {
 			possible = append(possible, i)
+			active = append(active, i)
 		} else if i.From == i.Fault.Start {
 			return nil, fmt.Errorf("fault %s: %w", i.Fault, err)
 		}
@@ -70,8 +73,8 @@ func schedule(faults []Fault, length time.Duration) ([]Injection, error) {
 	return plan, nil
 }
 
-// choose selects an injection's nodes from the configured ones. earlier lists the injections whose nodes
-// have been selected.
+// choose selects an injection's nodes from the configured ones. earlier lists the injections that are
+// still in effect when it begins.
 func (b *Bed) choose(i *Injection, configured []int, random *rand.Rand, earlier []Injection) error {
 	f := i.Fault
 	if f.HitsClient() {
@@ -132,7 +135,7 @@ func (i Injection) candidates(configured []int, random *rand.Rand) []int {
 func (i Injection) findsBusy(node int, earlier []Injection) bool {
 	return slices.ContainsFunc(earlier, func(e Injection) bool {
 		sameNode := slices.Contains(e.Nodes, node) || e.Fault.Kind == Move || i.Fault.Kind == Move
-		return sameNode && e.Until >= i.From && e.Fault.part() == i.Fault.part()
+		return sameNode && e.Fault.part() == i.Fault.part()
 	})
 }
 

@@ -2,8 +2,10 @@ package main
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
+	"path/filepath"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
@@ -13,6 +15,65 @@ import (
 )
 
 // This file prints the events and the verdict of a chaos run.
+
+// A runPrinter prints a single run.
+type runPrinter struct {
+	stdout, stderr io.Writer
+	json           bool
+	show           func(chaos.Event)
+	printed        history.Outcome // of the verdict, once it has been printed
+}
+
+func newRunPrinter(stdout, stderr io.Writer, asJSON bool) *runPrinter {
+	p := &runPrinter{stdout: stdout, stderr: stderr, json: asJSON, show: plainEvents(stderr)}
+	if asJSON {
+		p.show = jsonEvents(stdout)
+	}
+	return p
+}
+
+// event prints an event, or passes on the command's output.
+func (p *runPrinter) event(e chaos.Event) {
+	switch {
+	case e.Attempt != nil: // only in the report
+	case e.Output == nil || p.json:
+		p.show(e)
+	case command.IsLibraryLog(e.Output.Text): // only in the report
+	case e.Output.Stream == "stdout":
+		fmt.Fprint(p.stdout, e.Output.Text)
+	default:
+		fmt.Fprint(p.stderr, e.Output.Text)
+	}
+}
+
+// verdict prints the verdict. It must remain the last JSON object, so later events go to stderr.
+func (p *runPrinter) verdict(r *command.Report) {
+	p.printed = r.Verdict.Outcome
+	p.show = plainEvents(p.stderr)
+	if p.json {
+		printVerdict(p.stdout, &r.Report, r.Tested)
+	} else {
+		fmt.Fprint(p.stdout, r.CostText(), r.KeysText(), verdictText(&r.Report, paletteFor(p.stdout)))
+	}
+}
+
+// finish prints what remains to be said about a run that returned err, and maps it to an exit code. A full disk
+// overrules a pass, even one that has been printed.
+func (p *runPrinter) finish(r *command.Report, dir string, err error) error {
+	if r.Verdict.Outcome == history.Pass && errors.Is(err, chaos.ErrDiskFull) {
+		r.Verdict.Outcome = history.Unknown
+		r.Verdict.Why = append(r.Verdict.Why, chaos.ErrDiskFull.Error())
+		r.Conclusion = "Nothing failed, but the report could not be saved."
+	}
+
+	if p.printed != r.Verdict.Outcome {
+		p.verdict(r)
+	}
+	if !p.json {
+		fmt.Fprintf(p.stdout, "report  %s\n%s", filepath.Join(dir, "index.html"), rerunText(r.Command))
+	}
+	return verdictEnding(r.Verdict, err)
+}
 
 // plainEvents shows events as lines, and every five seconds how the clients are doing.
 func plainEvents(w io.Writer) func(chaos.Event) {

@@ -1,15 +1,19 @@
 package main
 
 import (
+	"encoding/json"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 	"unicode/utf8"
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos/command"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 )
 
 // fits checks that no line is wider than a terminal of 80 columns.
@@ -65,5 +69,27 @@ func TestVerdictText(t *testing.T) {
 	if !regexp.MustCompile("  FAIL  no key was left on any node +0\n        node 1 could not be searched: no answer").MatchString(text) ||
 		!strings.Contains(text, "\nFAIL  4 of 4 checks") {
 		t.Errorf("got:\n%s", text)
+	}
+}
+
+// The last JSON object is the verdict, although progress follows it. It is not a pass if the disk fills afterwards.
+func TestVerdictStaysLast(t *testing.T) {
+	for writeErr, want := range map[error][]history.Outcome{nil: {history.Pass}, chaos.ErrDiskFull: {history.Pass, history.Unknown}} {
+		var stdout, stderr strings.Builder
+		p := newRunPrinter(&stdout, &stderr, true)
+		r := &command.Report{Report: chaos.Report{Verdict: history.Verdict{Outcome: history.Pass}}}
+		p.verdict(r)
+		p.event(chaos.Event{Text: "writing the report", Hint: true})
+		err := p.finish(r, "dir", writeErr)
+
+		var got []history.Outcome
+		for line := range strings.Lines(stdout.String()) {
+			var object struct{ Verdict history.Verdict }
+			testutil.Must(t, json.Unmarshal([]byte(line), &object))
+			got = append(got, object.Verdict.Outcome)
+		}
+		if !slices.Equal(got, want) || (err == nil) != (writeErr == nil) || stderr.Len() == 0 {
+			t.Errorf("after %v: got %q and %v, with %q on stderr; want %q", writeErr, got, err, &stderr, want)
+		}
 	}
 }

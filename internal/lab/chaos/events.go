@@ -1,10 +1,14 @@
 package chaos
 
 import (
+	"context"
 	"fmt"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
 // This file keeps the record of a run's events. The terminal, the JSON and the page all show this record.
@@ -44,6 +48,30 @@ func (r *Run) Say(format string, args ...any) {
 // Hint is like Say, for something that the user must see even if other events are hidden.
 func (r *Run) Hint(format string, args ...any) {
 	r.Announce(Event{At: r.Now(), Text: fmt.Sprintf(format, args...), Hint: true})
+}
+
+// progressInterval is how often a long step says that it is still in progress.
+const progressInterval = 3 * time.Second
+
+// WithProgress calls work, and gives a hint about it every few seconds until it returns. work may report how much of
+// it is done.
+func (r *Run) WithProgress(step string, work func(progress func(done, total int))) {
+	var percent atomic.Int64
+	var hints sync.WaitGroup
+	defer hints.Wait()
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+
+	hints.Go(func() {
+		for timing.Sleep(ctx, progressInterval) {
+			if p := percent.Load(); p > 0 {
+				r.Hint("%s: %d%%", step, p)
+			} else {
+				r.Hint("%s", step)
+			}
+		}
+	})
+	work(func(done, total int) { percent.Store(100 * int64(done) / int64(total)) })
 }
 
 // Announce passes an event to Notify. If it has a text, the report includes it too.

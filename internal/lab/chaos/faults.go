@@ -222,10 +222,26 @@ func isSmallDelay(fault testbed.Fault) bool {
 func (r *Run) Injected() []history.Fault {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.sortedFaults()
+	return slices.SortedFunc(maps.Values(r.faults), byBegin)
 }
 
-// sortedFaults is like Injected, but mu must be held.
-func (r *Run) sortedFaults() []history.Fault {
-	return slices.SortedFunc(maps.Values(r.faults), func(a, b history.Fault) int { return cmp.Compare(a.Begin, b.Begin) })
+// faultsAt is like Injected, but omits the faults that no longer affect a node's state. mu must be held.
+func (r *Run) faultsAt(at time.Duration) (faults []history.Fault) {
+	for _, f := range r.faults {
+		if at < stateSpan(f).Until {
+			faults = append(faults, f)
+		}
+	}
+	slices.SortFunc(faults, byBegin)
+	return faults
 }
+
+// stateSpan returns the period in which a fault determines the state of nodes. A change of the list is permanent.
+func stateSpan(f history.Fault) history.Span {
+	if strings.HasPrefix(f.Name, string(testbed.Nodes)+" ") {
+		return history.Span{From: f.Begin, Until: Forever}
+	}
+	return history.Span{From: f.Begin, Until: f.Ending}
+}
+
+func byBegin(a, b history.Fault) int { return cmp.Compare(a.Begin, b.Begin) }

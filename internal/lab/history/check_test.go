@@ -3,6 +3,8 @@ package history
 import (
 	"errors"
 	"fmt"
+	"math"
+	"reflect"
 	"slices"
 	"testing"
 	"time"
@@ -72,6 +74,11 @@ func TestCheck(t *testing.T) {
 			a.Trusted = 299 * ms
 			h.Add(a)
 		}, nil},
+		{"an old fence again, in a lease that had expired", func(h *History) {
+			a := held(4, 2, 300*ms, 301*ms, "a")
+			a.Trusted = 299 * ms
+			h.Add(a)
+		}, []string{"fences"}},
 		{"a lost update", func(h *History) { h.Counters[0].Lost = 1 }, []string{"updates"}},
 		{"a loss noticed late", func(h *History) { h.Attempts[3].Ended = 171 * ms }, []string{"notice"}},
 		{"a loss never noticed", func(h *History) { h.Attempts[3].Ended, h.Attempts[3].Lost = 171*ms, false }, []string{"notice"}},
@@ -152,6 +159,11 @@ func wantBroken(t *testing.T, name string, h *History, want []string) {
 	}
 	if !slices.Equal(got, want) || (v.Outcome == Pass) != (len(want) == 0) {
 		t.Errorf("%s: got %s, broken %q, want %q: %+v", name, v.Outcome, got, want, v.Results)
+	}
+
+	moveToFile(h, 2, math.MaxInt)
+	if spooled := h.Check(); !reflect.DeepEqual(spooled, v) {
+		t.Errorf("%s: with a file, got %+v, want %+v", name, spooled, v)
 	}
 }
 

@@ -128,16 +128,16 @@ var actions = map[string]action{
 // caller returns a workload client that sends its records to the run. ctx is canceled when the run is
 // over.
 func (c *client) caller(ctx context.Context) *workload.Client {
-	send := func(a history.Attempt) { _ = c.pipe.Send(message{Attempt: &a}) }
 	return &workload.Client{
 		Number: c.number, Process: c.Process, Locker: c.locker, Semaphore: c.slots, Prefix: c.Prefix,
-		Random: c.random, Now: c.now, ProbeInterval: 10 * time.Millisecond, Announce: send,
+		Random: c.random, Now: c.now, ProbeInterval: 10 * time.Millisecond,
+		Announce:      func(a history.Attempt) { _ = c.pipe.Send(message{Attempt: &a, InUse: c.now()}) },
 		RecordRelease: func(r history.Release) { _ = c.pipe.Send(message{Release: &r}) },
 		Record: func(a history.Attempt) {
 			// A call that the end of the run canceled is informative only if it had waited for a long
 			// time.
 			if a.Error == "" || ctx.Err() == nil || a.Returned-a.Called > c.TTL {
-				send(a)
+				_ = c.pipe.Send(message{Attempt: &a})
 			}
 		},
 	}

@@ -1,6 +1,7 @@
 package builtin
 
 import (
+	"cmp"
 	"context"
 	"os/exec"
 	"slices"
@@ -198,6 +199,7 @@ func (r *run) endRecordsOf(process int) {
 		if a.Process == process {
 			a.Ended = r.Now()
 			r.History.Add(a)
+			r.announceViolations(a, a.Ended)
 			delete(r.holding, leaseOf(a))
 		}
 	}
@@ -231,6 +233,7 @@ func (r *run) take(m message) {
 	}
 	if m.Attempt != nil {
 		r.takeAttempt(*m.Attempt)
+		r.announceViolations(*m.Attempt, cmp.Or(m.Attempt.Ended, m.InUse))
 	}
 }
 
@@ -248,4 +251,13 @@ func (r *run) takeAttempt(a history.Attempt) {
 		r.History.Add(a)
 	}
 	r.Announce(chaos.Event{At: r.Now(), Attempt: &a})
+}
+
+// announceViolations announces what a lease proves by having been in use until the given time, so that nobody
+// waits hours for a verdict that is certain. mu must be held.
+func (r *run) announceViolations(a history.Attempt, until time.Duration) {
+	a.Ended = until
+	for _, p := range r.monitor.Observe(a) {
+		r.Hint("%s; the run continues, but will fail", p.Text)
+	}
 }

@@ -19,7 +19,7 @@ type noticeLevel int
 
 const (
 	routineNotice noticeLevel = iota // nothing is at risk, so run --quiet omits it
-	lockNotice                       // a key could get two holders
+	lockNotice                       // a key could get two holders, or locking could stop
 	tlsNotice                        // the password is at risk, which no subcommand's result shows
 )
 
@@ -73,6 +73,9 @@ func (n *notice) describe(message string, values map[string]string) (_ noticeLev
 		return tlsNotice, wrapped("connected to %s with weaker TLS verification than other nodes have: "+
 			"give every node its own rediss:// address and CA", values["node"])
 
+	case message == access.InvalidFile:
+		return lockNotice, wrapped("%s has become invalid (%s), so its previous contents stay in use: %s",
+			values["file"], values["error"], values["fix"])
 	case message == members.FewerReplicas:
 		return lockNotice, message + ": see redlock nodes\n"
 	case message == members.MissingReplicas:

@@ -7,6 +7,7 @@ import (
 
 	"github.com/alicebob/miniredis/v2"
 
+	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 )
@@ -49,6 +50,7 @@ func TestQuietKeepsWarningsOfRisks(t *testing.T) {
 	for message, isRisk := range map[string]bool{
 		members.Unencrypted:     true,
 		members.Unverified:      true,
+		access.InvalidFile:      true,
 		members.ReplicasUnset:   true,
 		members.MissingReplicas: true,
 		members.FewerReplicas:   true,

@@ -178,3 +178,25 @@ func TestDoctorFindsASharedDirectory(t *testing.T) {
 		})
 	}
 }
+
+// doctor warns if a node that it was not given inherits skip_verify, although another address asks for verification.
+func TestDoctorReportsInheritedSkipVerify(t *testing.T) {
+	if _, err := exec.LookPath("redis-server"); err != nil || testing.Short() {
+		t.Skip("it waits for real servers; ", err)
+	}
+	t.Parallel()
+	s := newTLSServers(t)
+	first, second, third := s.start(s.renewed, ""), s.start(s.renewed, ""), s.start(s.renewed, "")
+	partial := strings.Replace(s.url(first), "tls_ca="+s.trusted, "skip_verify=true", 1) + "," + s.url(second)
+	complete := partial + "," + s.url(third)
+	if code, text := output(t, t.Context(), "init", "--node-timeout=5s", "-a", complete); code != exitPass {
+		t.Fatal(text)
+	}
+
+	for list, want := range map[string]int{complete: 0, partial: 1} {
+		_, text := output(t, t.Context(), "doctor", "--json", "--node-timeout=5s", "-a", list)
+		if strings.Count(text, `"check":"tls","level":"warning"`) != want || !json.Valid([]byte(text)) {
+			t.Errorf("got %s, want only a report, with %d warnings about TLS", text, want)
+		}
+	}
+}

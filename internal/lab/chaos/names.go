@@ -1,6 +1,7 @@
 package chaos
 
 import (
+	"cmp"
 	"fmt"
 	"strconv"
 	"strings"
@@ -31,6 +32,55 @@ func faultText(f *history.Fault) string {
 // faultLabel returns a fault's name as people read it.
 func faultLabel(f *history.Fault) string {
 	return strings.Replace(f.Name, "kill empty", "kill and erase", 1)
+}
+
+// faultActions says what each kind of fault did.
+var faultActions = map[testbed.FaultKind]string{
+	testbed.Kill:            "killed TARGET",
+	testbed.Pause:           "paused TARGET",
+	testbed.Flush:           "erased TARGET",
+	testbed.Cut:             "disconnected TARGET",
+	testbed.BlackHole:       "dropped all traffic to TARGET",
+	testbed.DropReplies:     "dropped replies from TARGET",
+	testbed.Slow:            "slowed TARGET by VALUE",
+	testbed.ClockStep:       "stepped the clock on TARGET by VALUE",
+	testbed.ClockRate:       "ran the clock on TARGET at VALUE× speed",
+	testbed.Nodes:           "switched to TARGET",
+	testbed.KillReplica:     "killed a replica of TARGET",
+	testbed.Failover:        "forced a failover of TARGET",
+	testbed.Isolate:         "isolated the master of TARGET",
+	testbed.Move:            "moved the slot of TARGET",
+	testbed.PlannedFailover: "performed a planned failover",
+}
+
+var targetNames = map[string]string{
+	"1": "one node", "next": "one node", "minority": "a minority of the nodes", "majority": "a majority of the nodes",
+	"all": "all nodes", "holder": "a lock holder", "client": "a client", "operator": "the operator's process",
+}
+
+// faultAction turns a [FaultCount.Fault] such as kill:2@5s into words: "killed 2 nodes".
+func faultAction(label string) string {
+	what, _, _ := strings.Cut(label, "@")
+	kind, rest, _ := strings.Cut(what, ":")
+	target, value, _ := strings.Cut(rest, ":")
+
+	action, known := faultActions[testbed.FaultKind(kind)]
+	if !known { // A stale holder is not one of the testbed's faults.
+		return "created a " + label
+	}
+	if value == "empty" {
+		action = "killed and erased TARGET"
+	}
+
+	switch {
+	case kind == string(testbed.Nodes):
+		target = "nodes " + target
+	case strings.HasPrefix(target, "#"):
+		target = "node " + target[1:]
+	default:
+		target = cmp.Or(targetNames[target], target+" nodes")
+	}
+	return strings.NewReplacer("TARGET", target, "VALUE", value).Replace(action)
 }
 
 // Target names what a fault hits: "node 3", "nodes 1, 4" or "process 2".

@@ -40,21 +40,62 @@ func (r *Report) outageText() string {
 	return " A majority of the nodes was available throughout."
 }
 
-// faultsText lists the faults that ran, and the planned ones that did not.
+// mostActions is how many kinds of faults a verdict lists. More would bury it, so they go in the page's footer.
+const mostActions = 5
+
+// faultsText describes the faults that ran, and lists the planned ones that did not.
 func (r *Report) faultsText() (injected, notInjected string) {
-	var ran, missed []string
+	var missed []string
+	total := 0
 	for _, f := range r.Faults {
+		total += f.Times
 		if f.Times == 0 {
 			missed = append(missed, f.Fault)
-		} else {
-			ran = append(ran, f.Fault+" ×"+report.Grouped(f.Times))
 		}
 	}
-	if len(ran) > 0 {
-		injected = " Injected: " + strings.Join(ran, ", ") + "."
+
+	if actions := r.actions(); len(actions) > mostActions {
+		injected = fmt.Sprintf(" The run injected %s of %d kinds.", report.Count(total, "fault"), len(actions))
+	} else if len(actions) > 0 {
+		injected = " " + actionsText(actions)
 	}
 	if len(missed) > 0 {
 		notInjected = " These planned faults never ran, so the run says nothing about them: " + strings.Join(missed, ", ") + "."
 	}
 	return injected, notInjected
+}
+
+// actions says what the faults did, and how often. It combines those that differ only in their schedule.
+func (r *Report) actions() (actions []string) {
+	times := map[string]int{}
+	for _, f := range r.Faults {
+		action := faultAction(f.Fault)
+		if f.Times > 0 && times[action] == 0 {
+			actions = append(actions, action)
+		}
+		times[action] += f.Times
+	}
+
+	for i, action := range actions {
+		actions[i] += howOften(times[action])
+	}
+	return actions
+}
+
+func actionsText(actions []string) string {
+	last := len(actions) - 1
+	if last == 0 {
+		return "The run " + actions[0] + "."
+	}
+	return "The run " + strings.Join(actions[:last], ", ") + ", and " + actions[last] + "."
+}
+
+func howOften(times int) string {
+	switch times {
+	case 1:
+		return " once"
+	case 2:
+		return " twice"
+	}
+	return " " + report.Count(times, "time")
 }

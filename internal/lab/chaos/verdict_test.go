@@ -2,11 +2,13 @@ package chaos
 
 import (
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -154,8 +156,43 @@ func TestReportShowsWhatHappened(t *testing.T) {
 			t.Errorf("%q: announced at %v, logged at %v and drawn at %v", announced[n].Text, at, log[n].At, drawn)
 		}
 	}
-	const want = "Injected: pause:1@1s+1s ×1. These planned faults never ran, so the run says nothing about them: kill-replica:1, planned-failover:1, kill:1, failover:1, isolate:1, pause:1@5m0s+1s."
+	const want = "The run paused one node once. These planned faults never ran, so the run says nothing about them: kill-replica:1, planned-failover:1, kill:1, failover:1, isolate:1, pause:1@5m0s+1s."
 	if got := rep.Summary(); !strings.Contains(got, want) {
 		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestFaultsReadPlainly(t *testing.T) {
+	for want, faults := range map[string][]FaultCount{
+		"killed a minority of the nodes once, and killed one node once": {{"kill:minority", 1}, {"kill:1", 1}},
+		"slowed node 2 by 5ms twice":                                    {{"slow:#2:5ms@1s+1s", 1}, {"slow:#2:5ms@9s", 1}},
+		"killed and erased 2 nodes 1,200 times":                         {{"kill:2:empty", 1200}},
+		"injected 7 faults of 6 kinds":                                  {{"kill:1", 2}, {"kill:2", 1}, {"cut:1", 1}, {"cut:2", 1}, {"pause:1", 1}, {"pause:2", 1}},
+		"switched to nodes 1-5 once":                                    {{"nodes:1-5", 1}},
+		"created a stale holder 3 times":                                {{"stale holder", 3}},
+	} {
+		if got := (&Report{Faults: faults}).Summary(); got != " The run "+want+"." {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
+// A node that grants no locks is restarting only if it was killed.
+func TestNodeRowsNameTheStates(t *testing.T) {
+	for fault, want := range map[string][]string{
+		"kill":  {"up", "killed", "restarting", "up"},
+		"pause": {"up", "paused", "not granting locks", "up"},
+	} {
+		r := &Report{
+			Stopped: 4, addrs: []string{"a"}, measured: availability{changes: []change{{1, 1, refusing}, {3, 1, up}}},
+			History: &history.History{Faults: []history.Fault{{Name: fault, Nodes: []int{1}, Begin: 1, Ending: 2}}},
+		}
+		var got []string
+		for _, span := range r.NodeRows()[0].Spans {
+			got = append(got, span.Kind.Name)
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("%s: got %q, want %q", fault, got, want)
+		}
 	}
 }

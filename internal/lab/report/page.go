@@ -19,6 +19,7 @@ type Page struct {
 	Lead     []string // paragraphs that say what was tested
 	Blocks   []Block
 	Footer   []string
+	LongRun  bool // logs show hours and minutes
 }
 
 // Verdict is the banner of a page. The zero value omits the banner.
@@ -94,6 +95,7 @@ var (
 
 	pageTemplate = template.Must(template.New("page").Funcs(template.FuncMap{
 		"upper":  strings.NewReplacer("pass", "PASS", "fail", "FAIL", "unknown", "INCONCLUSIVE").Replace,
+		"time":   logTime,
 		"folds":  folds,
 		"style":  func() template.CSS { return template.CSS(pageStyle) },
 		"wide":   func(p Plot) *drawing { return p.draw(wide) },

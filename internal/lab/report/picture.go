@@ -48,16 +48,7 @@ type sheet struct {
 
 // paragraph wraps text, which SVG cannot do by itself.
 func (s *sheet) paragraph(class string, size int, text string) {
-	var lines []string
-	for word := range strings.FieldsSeq(text) {
-		if last := len(lines) - 1; last >= 0 && widthOf(lines[last]+" "+word, size) <= s.width {
-			lines[last] += " " + word
-		} else {
-			lines = append(lines, word)
-		}
-	}
-
-	for _, line := range lines {
+	for _, line := range wrap(text, size, s.width) {
 		s.y += size * 4 / 3
 		fmt.Fprintf(s, `<text class="%s" y="%d" font-size="%d">%s</text>`, class, s.y-size/3, size, html.EscapeString(line))
 	}
@@ -72,10 +63,27 @@ func (s *sheet) legend(keys []key) {
 			x = 0
 			s.y += 20
 		}
-		fmt.Fprintf(s, `<rect class="%s" x="%d" y="%d" width="11" height="11"/><text x="%d" y="%d">%s</text>`,
-			k.Class, x, s.y-10, x+swatch, s.y, html.EscapeString(k.Name))
+		fmt.Fprintf(s, `<rect class="%s" x="%d" y="%d" width="11" height="11"/>`, k.Class, x, s.y-10)
+		for i, line := range wrap(k.Name, size, s.width-swatch) {
+			if i > 0 {
+				s.y += size * 4 / 3
+			}
+			fmt.Fprintf(s, `<text x="%d" y="%d">%s</text>`, x+swatch, s.y, html.EscapeString(line))
+		}
 		x += width + gap
 	}
+}
+
+// wrap splits text into lines that fit a width.
+func wrap(text string, size, width int) (lines []string) {
+	for word := range strings.FieldsSeq(text) {
+		if last := len(lines) - 1; last >= 0 && widthOf(lines[last]+" "+word, size) <= width {
+			lines[last] += " " + word
+		} else {
+			lines = append(lines, word)
+		}
+	}
+	return lines
 }
 
 // widthOf estimates the width of text in a font of the given size, which may be bold.

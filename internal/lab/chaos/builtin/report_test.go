@@ -231,3 +231,30 @@ func TestTwoHoldersAreAnnounced(t *testing.T) {
 		t.Errorf("got %d hints before the renewal and %d after it, want 0 and 1", early, hints)
 	}
 }
+
+// The page of a long run counts every violation, and has details only around the first.
+func TestPageOfALongRun(t *testing.T) {
+	p := newReplay(t, 70*time.Minute, 2)
+	p.addTwoHolders(62*time.Minute, 25)
+	p.addTwoHolders(68*time.Minute, 7)
+	_, err := p.report(p.Duration)
+	testutil.Must(t, err)
+	page, err := os.ReadFile(filepath.Join(p.Dir, "index.html"))
+	testutil.Must(t, err)
+
+	rest := string(page)
+	for _, want := range []string{
+		"1h 2m into the run", ">1h 8m 6s<", "acquired long-1 at 1h 2m, while client 1 held it until 1h 2m 0.2s",
+		">30m<", "exclusion: 32 violations", "25 in this period", "7 in this period",
+		"The minute around", ">1h 1m 40s<", ">long-1<", "<span>1h 02m ", "The last 1,000 of",
+	} {
+		_, after, found := strings.Cut(rest, want)
+		if !found {
+			t.Fatalf("%q is missing or out of order", want)
+		}
+		rest = after
+	}
+	if marks := strings.Count(string(page), "<title>✗ exclusion"); marks != 25 || len(page) > 1e6 {
+		t.Errorf("got %d marks in a page of %d bytes", marks, len(page))
+	}
+}

@@ -153,7 +153,7 @@ func TestWrongMembers(t *testing.T) {
 }
 
 // wrongMembers makes the processes share the tenants on healthy nodes, whose participant lists are
-// corrupted for ten times MaxTTL and then left to recover.
+// corrupted for at least ten times MaxTTL and then left to recover.
 func (w *simulation) wrongMembers() {
 	r := w.random(500)
 	w.calm.Store(true)
@@ -165,7 +165,8 @@ func (w *simulation) wrongMembers() {
 		members.Go(func() { w.shareWork(ctx, w.random(501+uint64(i)), p) })
 	}
 	fault := history.Fault{Name: "wrong members", Begin: w.now()}
-	for w.now() < fault.Begin+10*w.maxTTL {
+	lasts := max(10*w.maxTTL, 40*time.Second) // In 20 s, two processes sometimes hand over too few keys.
+	for w.now() < fault.Begin+lasts {
 		time.Sleep(upTo(r, w.maxTTL/10))
 		falsify := w.falsehood(r)
 		for _, n := range w.nodes {

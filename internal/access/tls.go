@@ -58,6 +58,15 @@ func serverName(ctx context.Context, addr string) string {
 	return addr
 }
 
+type beforeHandshakeKey struct{}
+
+// BeforeHandshake returns a context for a dial that calls f between opening a TCP connection and starting its
+// TLS handshake. server is the IP address and port that the dial has reached. If f returns an error, the dial
+// fails. A user's own Dialer does not call f.
+func BeforeHandshake(ctx context.Context, f func(ctx context.Context, server string) error) context.Context {
+	return context.WithValue(ctx, beforeHandshakeKey{}, f)
+}
+
 // handshake differs from a [tls.Dialer], which would apply the TCP timeout to the handshake too.
 func handshake(ctx context.Context, config *tls.Config, network, addr string) (net.Conn, error) {
 	d := net.Dialer{Timeout: ConnectLimit(ctx) / 3} // TCP takes one of three round trips.
@@ -70,6 +79,14 @@ func handshake(ctx context.Context, config *tls.Config, network, addr string) (n
 		patience := d.Timeout + time.Since(began) // TLS 1.2 needs a second round trip.
 		defer time.AfterFunc(patience, f).Stop()
 	}
+
+	if f, ok := ctx.Value(beforeHandshakeKey{}).(func(context.Context, string) error); ok {
+		if err := f(ctx, socket.RemoteAddr().String()); err != nil {
+			_ = socket.Close()
+			return nil, err
+		}
+	}
+
 	secure := tls.Client(socket, config)
 	if err := secure.HandshakeContext(ctx); err != nil {
 		_ = socket.Close()

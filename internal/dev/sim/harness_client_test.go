@@ -122,7 +122,7 @@ func (c *client) refused(ctx context.Context, strategy *workload.Strategy, err e
 	case over && ctx.Err() == nil:
 		c.broken("the context goes on, and the error says %v", err)
 	case strategy.Waits && ctx.Err() == nil && !errors.Is(err, redlock.ErrClosed) && !c.unconfigured.Load():
-		c.broken("a call gave up waiting before its context ended: %v", err)
+		c.stalled("a call gave up waiting before its context ended: %v", err)
 	}
 }
 

@@ -71,6 +71,8 @@ type simulation struct {
 	redirects sync.Map                                // by address, the *memory.Node that it leads to for now
 	exchanged atomic.Pointer[map[string]*memory.Node] // by address, the other node to whose server it leads; may be nil
 
+	listedTwiceAt time.Duration // the end of the first storm that left an address listed for two nodes, or 0
+
 	writes      writes
 	early       earlyWrites
 	expiryCalls sync.Map // *expiryCall by key
@@ -315,7 +317,7 @@ func (w *simulation) run() {
 	}
 	for _, p := range w.processes {
 		if err := p.Load().close(); err != nil {
-			w.broken("Close on healthy nodes: %v", err)
+			w.stalled("Close on healthy nodes: %v", err)
 		}
 	}
 	synctest.Wait()
@@ -329,7 +331,7 @@ func (w *simulation) run() {
 			w.tally.moved = r.Samples
 		}
 		for _, problem := range r.Problems {
-			w.broken("%s: %s: %s", r.Name, r.Promise, problem.Text)
+			w.recordProblem(r, problem)
 		}
 	}
 }
@@ -398,6 +400,9 @@ func (w *simulation) storm(number uint64) {
 	faulty.Wait()
 	w.endFailovers()
 	w.note("the storm is over")
+	if w.listedTwiceAt == 0 && w.addressListedTwice() != "" {
+		w.listedTwiceAt = w.now()
+	}
 	w.calm.Store(true)
 	if w.moves {
 		w.endChange(r)

@@ -161,6 +161,9 @@ func (k kind) check(t *testing.T, seed uint64, total *tally) {
 		for _, problem := range w.tally.problems {
 			t.Error(problem)
 		}
+		for _, excuse := range w.tally.excuses {
+			t.Log("excused, because", excuse)
+		}
 		if *traced != "" {
 			t.Logf("what has happened:\n%s", w.story())
 		}

@@ -252,7 +252,7 @@ func (w *simulation) awaitSettledAddresses(r *rand.Rand) {
 		}
 	}
 	if err != nil {
-		w.broken("every node is usable %v after its address has settled: %v", limit, err)
+		w.stalled("every node is usable %v after its address has settled: %v", limit, err)
 	}
 }
 

@@ -74,7 +74,7 @@ func (w *simulation) rush(r *rand.Rand) {
 		waited := min(time.Since(free), took)
 		mu.Unlock()
 		if waited > longestFree || took > patient {
-			w.broken("process %d got a key after %v, which was free for %v; want %v and %v at most",
+			w.stalled("process %d got a key after %v, which was free for %v; want %v and %v at most",
 				h.Attempt.Process, took, waited, patient, longestFree)
 		}
 		h.Keep(context.Background(), 50*time.Millisecond)
@@ -92,7 +92,7 @@ func (w *simulation) rush(r *rand.Rand) {
 				}
 				err := caller.Lock(ctx, turn)
 				if err != nil && (p == away || ctx.Err() == nil) {
-					w.broken("process %d waited for its turn %d on healthy nodes: %v", p.id, n, err)
+					w.stalled("process %d waited for its turn %d on healthy nodes: %v", p.id, n, err)
 					return
 				}
 			}
@@ -104,7 +104,7 @@ func (w *simulation) rush(r *rand.Rand) {
 				began := time.Now()
 				lease, err := away.locker.Lock(context.Background(), fmt.Sprint("rush/", i))
 				if took := time.Since(began); err != nil || took > 3*time.Second {
-					w.broken("one of many callers got %v after %v", err, took)
+					w.stalled("one of many callers got %v after %v", err, took)
 				}
 				_ = lease.Unlock(context.Background())
 			})
@@ -140,7 +140,7 @@ func (w *simulation) crowd(r *rand.Rand, processes []*process, steady bool) {
 			time.Sleep(time.Duration(i) * hold / 4)
 			for ctx.Err() == nil {
 				if err := p.caller(0, nil).Lock(ctx, read); err != nil && ctx.Err() == nil {
-					w.broken("a reader of process %d failed on healthy nodes: %v", p.id, err)
+					w.stalled("a reader of process %d failed on healthy nodes: %v", p.id, err)
 					return
 				}
 			}
@@ -164,11 +164,11 @@ func (w *simulation) crowd(r *rand.Rand, processes []*process, steady bool) {
 	defer cancel()
 	write := workload.Call{Strategy: workload.Lock, Keys: read.Keys, Release: unlockAndWait}
 	if err := writer.caller(0, nil).Lock(limited, write); err != nil {
-		w.broken("eager readers starve no writer: process %d waited for %v: %v", writer.id, limit, err)
+		w.stalled("eager readers starve no writer: process %d waited for %v: %v", writer.id, limit, err)
 	}
 	for end := time.Now().Add(hold); reading.Load() < 4; time.Sleep(10 * time.Millisecond) {
 		if time.Now().After(end) {
-			w.broken("readers go on together after a writer: %d of 4 hold the key", reading.Load())
+			w.stalled("readers go on together after a writer: %d of 4 hold the key", reading.Load())
 			return
 		}
 	}

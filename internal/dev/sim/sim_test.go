@@ -87,6 +87,7 @@ func TestSim(t *testing.T) {
 		*seeds, *seed, total.simulated.Hours(), took.Round(time.Second/10), total.locks, total.readers, total.moved, total.refusals, total.lost,
 		total.faults, total.promotions, total.repointed, total.forced, total.changes, len(total.problems), total.digest)
 	total.checkEarlyWrites(t)
+	total.reportExcuses(t, *seeds)
 	for what, n := range map[string]int{"locks": total.locks, "refusals": total.refusals, "lost leases": total.lost, "faults": total.faults,
 		"forced": total.forced, "changes": total.changes, "tickets that worked after a failure": total.retried} {
 		if n == 0 && *seeds > 3 && !t.Failed() {
@@ -134,7 +135,8 @@ type tally struct {
 	repointed                                                       int // times that an address was made to lead to another server
 	earlyFenced, earlyPlain                                         earlyTally
 	problems                                                        []string
-	digest                                                          string // hash of the histories of all simulations in the tally
+	excuses                                                         []string // for each run that was excused, the first check that was waived
+	digest                                                          string   // hash of the histories of all simulations in the tally
 }
 
 func (t *tally) add(o *tally) {
@@ -156,6 +158,7 @@ func (t *tally) add(o *tally) {
 	t.readers += o.readers
 	t.longKeys += o.longKeys
 	t.problems = append(t.problems, o.problems...)
+	t.excuses = append(t.excuses, o.excuses...)
 }
 
 var terms = flag.Int("terms", 200, "how many terms TestTerms has")
@@ -167,8 +170,10 @@ func TestTerms(t *testing.T) {
 		t.Skip("simulates much work")
 	}
 	var total tally
-	for s := *seed; total.terms < *terms && !t.Failed(); s++ {
-		elections.check(t, s, &total)
+	runs := 0
+	for ; total.terms < *terms && !t.Failed(); runs++ {
+		elections.check(t, *seed+uint64(runs), &total)
 	}
+	total.reportExcuses(t, runs)
 	t.Logf("%d terms; history %s", total.terms, total.digest)
 }

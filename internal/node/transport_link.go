@@ -93,6 +93,7 @@ func (l *link) close() {
 // otherwise opens one. It ignores the context, because the connector sets its own time limits.
 func (l *link) dial(context.Context, string, string) (net.Conn, error) {
 	l.node.openedAt.Store(notOpen)
+	l.node.connector.Suspect()
 	l.dials.Add(1)
 	isRoutine := l.routineDial.Swap(false)
 	if !isRoutine {
@@ -152,6 +153,12 @@ func (l *link) endTry(outage *nodeerr.Error) {
 	if l.wait.answered {
 		l.node.excusedUntil.Store(nil)
 	}
+	if l.wait.late {
+		c.RecordLate(l.usedAt.Mono())
+	}
+	if l.wait.answered && outage == nil {
+		c.RecordServed(time.Duration(l.dialedAt.Load()))
+	}
 
 	// Some failures match no case. The connector itself records those of its dials.
 	hasAnswered := l.wait.answered || (outage != nil && nodeerr.IsServerError(outage))
@@ -173,6 +180,7 @@ func (l *link) endTry(outage *nodeerr.Error) {
 // through [connection.Hooks.Overdue], on the sender's goroutine.
 func (l *link) readOverdue(c net.Conn, p []byte, deadline time.Time) (int, error) {
 	l.wait.overdue = true
+	l.node.connector.Suspect()
 	return l.transferSlowly(func() (int, error) { return c.Read(p) }, c.SetReadDeadline, deadline, connection.Incumbent{Conn: c})
 }
 

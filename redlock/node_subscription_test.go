@@ -1,0 +1,126 @@
+package redlock_test
+
+import (
+	"context"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+// This file tests how one process reopens its subscriptions. safety_outage_test.go has the fleets.
+
+// A server is unreachable for a moment. The end of a subscription does not count as an attempt to connect,
+// which would postpone the real one.
+func TestClosedSubscriptionDoesNotDelayReconnecting(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startWarmNodes(t, 1)
+		node := nodes[0]
+		l := testutil.Locker(t, redlock.Config{}, testutil.Options(node.Name, func(ctx context.Context, network, addr string) (net.Conn, error) {
+			conn, err := node.Connect(ctx, network, addr)
+			return &lateSubscription{Conn: conn}, err
+		}))
+		nodes.live(t, hasWaited, l)
+		time.Sleep(time.Second / 2)
+
+		node.SetFault(memory.Cut)
+		_, _ = l.TryLock(t.Context(), "refused")
+		time.Sleep(10 * time.Millisecond)
+		node.SetFault(memory.Healthy)
+
+		time.Sleep(time.Second)
+		mustTryLock(t, l, "free")
+	})
+}
+
+// lateSubscription is a connection that, once it has subscribed, reports errors a moment after other connections.
+type lateSubscription struct {
+	net.Conn
+	hasSubscribed atomic.Bool
+}
+
+func (c *lateSubscription) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if strings.Contains(string(p[:n]), "subscribe") {
+		c.hasSubscribed.Store(true)
+	}
+	if err != nil && c.hasSubscribed.Load() {
+		time.Sleep(time.Millisecond)
+	}
+	return n, err
+}
+
+// handshakingProcess returns a process whose dials take long enough to contain a handshake, and counts them.
+func (nodes site) handshakingProcess(t *testing.T, cfg redlock.Config) (*redlock.Locker, *atomic.Int64) {
+	var dials atomic.Int64
+	var to []*redis.Options
+	for _, n := range nodes {
+		link := &memory.Link{}
+		link.Slow(time.Millisecond/2, 4*time.Millisecond)
+		to = append(to, testutil.Options(n.Name, func(ctx context.Context, network, addr string) (net.Conn, error) {
+			dials.Add(1)
+			return n.Dialer(link)(ctx, network, addr)
+		}))
+	}
+	return testutil.Locker(t, cfg, to...), &dials
+}
+
+// Processes that meet no queue of handshakes resubscribe at once, even if their next renewal is seconds away.
+func TestHandoffSoonAfterAReset(t *testing.T) {
+	inEachSetup(t, oneAndFiveNodes, func(t *testing.T, s lockSetup) {
+		const fewTrips = 10 * time.Millisecond
+		nodes := startWarmNodes(t, s.nodes)
+		holder, _ := nodes.handshakingProcess(t, redlock.Config{TTL: redlock.DefaultMaxTTL})
+		waiter, _ := nodes.handshakingProcess(t, redlock.Config{})
+		nodes.live(t, hasWaited, waiter)
+		lease := testutil.Lock(t, holder, "k")
+		wanted := lease.Wanted()
+		time.Sleep(time.Second)
+
+		for _, n := range nodes {
+			n.Reset()
+		}
+		time.Sleep(100 * time.Millisecond)
+
+		began := time.Now()
+		acquired := make(chan error)
+		go func() { acquired <- errorOf(waiter.Lock(t.Context(), "k")) }()
+		<-wanted
+		if took := time.Since(began); took > 3*fewTrips { // The waiter first opens two connections.
+			t.Errorf("Wanted took %v", took)
+		}
+
+		time.Sleep(time.Second) // A waiter that polls has backed off by now.
+		began = time.Now()
+		mustUnlock(t, lease)
+		testutil.Must(t, <-acquired)
+		if took := time.Since(began); took > fewTrips {
+			t.Errorf("the handoff took %v", took)
+		}
+	})
+}
+
+// After a reset, a process that is no longer waiting leaves the server to the holders.
+func TestIdleSubscriberAddsNoHandshake(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startWarmNodes(t, 1)
+		l, dials := nodes.handshakingProcess(t, redlock.Config{})
+		nodes.live(t, hasWaited, l)
+		time.Sleep(time.Second)
+
+		dials.Store(0)
+		nodes[0].Reset()
+		time.Sleep(redlock.DefaultTTL / 2)
+		if got := dials.Load(); got > 0 {
+			t.Errorf("got %d dials, want none", got)
+		}
+	})
+}

@@ -2,6 +2,7 @@ package grid
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"slices"
@@ -24,6 +25,19 @@ const (
 	commandCost   = 20 * time.Microsecond
 )
 
+// fleet is a number of real processes that hold one lease each.
+type fleet struct {
+	size      int
+	hasWaited bool // each process has waited for a key before, and so has a subscription
+}
+
+func (f fleet) String() string {
+	if f.hasWaited {
+		return fmt.Sprint(f.size, " holders that have waited")
+	}
+	return fmt.Sprint(f.size, " holders")
+}
+
 func fleetCells() (all []cell) {
 	chosen := slices.Concat(
 		named("nothing", "connection reset", "restart with data", "refusal for 1.5s", "dead path for 1.5s", "master crashes"),
@@ -31,8 +45,8 @@ func fleetCells() (all []cell) {
 			{name: "stall for 4s", run: func(s *scene) { time.Sleep(s.cpus[s.servers[0]].Queue(4 * time.Second)) }},
 			{name: "replicas stall for 2s", run: (*scene).stallReplicas, fits: hasReplicas},
 		})
-	for _, size := range []int{1000, 1500} {
-		holders := operation{name: fmt.Sprint(size, " holders"), play: func(s *scene) { s.playFleet(size / slowerBy) }}
+	for _, f := range []fleet{{1000, false}, {1500, false}, {1000, true}, {1500, true}} {
+		holders := operation{name: f.String(), play: func(s *scene) { s.playFleet(f) }}
 		for _, event := range chosen {
 			setup := setup{name: "TLS", nodes: 1, rtt: ms / 2, connectLimit: redlock.DefaultNodeTimeout, hasHandshake: true}
 			if event.fits != nil {
@@ -61,8 +75,9 @@ func tunnelCells() (all []cell) {
 	return all
 }
 
-// playFleet gives each of count processes one lease, and then runs the event.
-func (s *scene) playFleet(count int) {
+// playFleet gives each process one lease, and then runs the event.
+func (s *scene) playFleet(f fleet) {
+	count := f.size / slowerBy
 	s.startServers()
 	s.chargeForCommands()
 	var leases []*redlock.Lease
@@ -70,6 +85,9 @@ func (s *scene) playFleet(count int) {
 		s.locker = s.newLocker(s.dialer)
 		if i == 0 {
 			s.must(s.locker.Init(s.t.Context()))
+		}
+		if f.hasWaited && i > 0 {
+			s.waitInVain(leases[0].Key())
 		}
 		leases = append(leases, s.mustLock(fmt.Sprint("held/", i)))
 		time.Sleep(s.upTo(100 * ms))
@@ -83,6 +101,15 @@ func (s *scene) playFleet(count int) {
 	s.recordLost(leases)
 	s.record("number of handshakes per process", float64(s.handshakes.Load())/float64(count))
 	s.happening.Wait()
+}
+
+// waitInVain makes the current process wait briefly for a key that another process holds.
+func (s *scene) waitInVain(key string) {
+	ctx, cancel := context.WithTimeout(s.t.Context(), 300*ms)
+	defer cancel()
+	if _, err := s.locker.Lock(ctx, key); !errors.Is(err, redlock.ErrHeld) {
+		s.t.Fatalf("got %v, want ErrHeld", err)
+	}
 }
 
 // chargeForCommands makes commands wait for their server's CPU.

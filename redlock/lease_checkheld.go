@@ -30,6 +30,9 @@ func CheckHeld(ctx context.Context, key string) error {
 		if err == nil {
 			return nil
 		}
+		if err == ErrUnlocked && c.lease.attempt.locker.isClosed() { // Not a bug, so redlock chaos must not take it for one.
+			err = notHeldError("the locker has been closed")
+		}
 		if ended == nil {
 			ended = err
 		}

@@ -289,6 +289,9 @@ func TestCheckHeld(t *testing.T) {
 			wantHeld(t, ctx, "a", redlock.ErrUnlocked, "the lease has already been unlocked")
 			wantHeld(t, again.Context(ctx), "a", nil, "")
 			wantHeld(t, outer.Context(again.Context(t.Context())), "a", nil, "")
+
+			l.Close()
+			wantHeld(t, again.Context(ctx), "a", redlock.ErrUnlocked, "the locker has been closed")
 		})
 	}
 }

@@ -91,8 +91,10 @@ func (a *attempt) logLost() {
 		return
 	}
 
+	// detects_overrun tells the reader, and redlock chaos, whether a second warning follows if the work continues.
+	fields := []any{"key", key, "fence", a.holder.fence, "reason", a.whyLost(), "detects_overrun", a.holder.timed.Load()}
+
 	// If it was the last round that found the keys gone, an earlier failed renewal is not the cause.
-	fields := []any{"key", key, "fence", a.holder.fence, "reason", a.whyLost()}
 	if a.extends != nil && a.extends.failed != nil && a.machine.State == protocol.Lost {
 		fields = append(fields, "error", l.errorOf(opExtend, key, a.extends.failed).Error())
 	}

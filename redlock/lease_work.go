@@ -74,7 +74,13 @@ func (lease *Lease) run(ctx context.Context, op string, fn func(ctx context.Cont
 		}
 		err = lease.resultOfWork(op, err, unlocked)
 	}()
-	return fn(lease.Context(ctx), lease)
+	return fn(lease.beginWork(ctx), lease)
+}
+
+// beginWork returns the context for the holder's function. The caller must call endWork afterwards.
+func (lease *Lease) beginWork(ctx context.Context) context.Context {
+	lease.timed.Store(true)
+	return lease.Context(ctx)
 }
 
 // endWork calls release once the holder's function has returned, and reports an overrun if there was

@@ -49,6 +49,7 @@ type LogLine struct {
 	Text  string
 	Event bool
 	// Fold, if not empty, hides the line behind this label, together with adjacent lines that have it.
+	// A single line stays visible, because the label would take as much room.
 	Fold string
 }
 

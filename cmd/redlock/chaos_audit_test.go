@@ -134,6 +134,9 @@ func TestChaosFindsOverruns(t *testing.T) {
 			t.Parallel()
 			r := startChaos(t, jobTest(t), "env "+c.env+" redlock chaos "+c.preset+" --nodes embedded:1 -- go test -vet=off -count=1 ./...")
 			r.wantExit(c.code, c.says)
+			if strings.Contains(r.seen, "seen:") {
+				t.Errorf("got a blind spot, although the job uses Do and keeps its log:\n%s", r.seen)
+			}
 			if strings.Contains(r.seen, "WARN redlock:") || strings.Contains(c.env, "plain") && strings.Contains(r.seen, "capped") {
 				t.Errorf("got the library's log, or a cap that does not apply:\n%s", r.seen)
 			}
@@ -182,4 +185,38 @@ func TestChaosAuditFindsBugs(t *testing.T) {
 	r.wantExit(exitFail, "failed under stale-holder.")
 	startChaos(t, r.Dir, result.Answers[3].Command).wantExit(exitFail, "updates were lost")
 	startChaos(t, r.Dir, line+"--skip stale-holder -- env BUG=forgets-unlock go test -vet=off").wantExit(exitUnknown, "forgotten Unlock")
+}
+
+// An error of CheckHeld that is only logged fails the audit, and also the command that the audit prints. One
+// that is logged without faults too fails neither.
+func TestChaosFindsLoggedUnlockedAccess(t *testing.T) {
+	t.Parallel()
+	dir := newService(t, map[string]string{"main.go": `package main
+import ("context"; "errors"; "log"; "os"; "time"; "github.com/quorumlock/quorumlock/redlock")
+func main() {
+	ctx := context.Background()
+	defer log.Print(redlock.CheckHeld(ctx, "provoked"))
+	locker, _ := redlock.DialEnv(redlock.Config{MaxWait: 2 * time.Second})
+	defer locker.Close()
+	for range 40 {
+		err := locker.Do(ctx, "orders", func(context.Context, *redlock.Lease) error { time.Sleep(50 * time.Millisecond); return nil })
+		if errors.Is(err, redlock.ErrNoQuorum) && os.Args[1] == "buggy" {
+			log.Print(redlock.CheckHeld(ctx, "orders"))
+			return
+		}
+	}
+}`})
+	buildService(t, dir)
+
+	r := startChaos(t, dir, "redlock chaos audit --nodes embedded:1 --json --skip stale-holder -- ./service buggy")
+	var result audit.Report
+	if err := json.Unmarshal([]byte(r.await(`{"verdict"`)), &result); err != nil || len(result.Answers) != len(audit.Questions) {
+		t.Fatalf("got %v for:\n%s", err, r.seen)
+	}
+	r.wantExit(exitFail, "failed under kill-majority.")
+	startChaos(t, dir, result.Answers[1].Command).wantExit(exitFail, "FAIL The service accessed its data without holding the lock.")
+
+	startChaos(t, dir, "redlock chaos kill-minority --nodes embedded:3 -- ./service correct").wantExit(exitPass, "running the command again")
+	startChaos(t, dir, "redlock chaos audit --nodes embedded:3 --skip kill-majority,stale-holder -- ./service correct").
+		wantExit(exitPass, "(no-faults) CheckHeld reported")
 }

@@ -52,6 +52,21 @@ func TestChaosExample(t *testing.T) {
 	}
 }
 
+// The example's script fails if one instance crashes, even though the counter is right.
+func TestExampleScriptReportsACrash(t *testing.T) {
+	dir := writeFiles(t, map[string]string{
+		"go":      "#!/bin/sh\n" + `cp "$(dirname "$0")/service" "$5"`, // go -C DIR build -o FILE
+		"service": "#!/bin/sh\n" + `echo wrote; echo 3 0 >"$2"; if mkdir "$2.first" 2>/dev/null; then exit "$3"; fi`,
+	})
+	for _, status := range []int{0, 2} {
+		cmd := exec.Command("../../examples/counter/check.sh", fmt.Sprint(status))
+		cmd.Env = append(os.Environ(), "PATH="+dir+":"+os.Getenv("PATH"))
+		if out, _ := cmd.CombinedOutput(); cmd.ProcessState.ExitCode() != status {
+			t.Errorf("got exit code %d, want %d:\n%s", cmd.ProcessState.ExitCode(), status, out)
+		}
+	}
+}
+
 func TestChaosCommandVerdicts(t *testing.T) {
 	wantChaos(t, exitUnknown, "never took a lock", "--", "true")
 	wantChaos(t, exitFail, "before it took a lock", "--", "false")

@@ -81,7 +81,7 @@ func TestChaosInCI(t *testing.T) {
 	startChaos(t, t.TempDir(), steps[0]).wantExit(exitUnknown, "a Docker engine is not available")
 	needDocker(t)
 	dir := recipe(t, "Fenced")
-	startChaos(t, dir, withDocker(steps[0])).wantExit(exitPass, "passed 3 of 4 questions")
+	startChaos(t, dir, withDocker(steps[0])).wantExit(exitPass, "passed under kill-minority, kill-majority, stale-holder.")
 	if page := read(t, dir+"/chaos/latest/index.html"); !strings.Contains(page, "Each run used 5 Redis containers") {
 		t.Errorf("got the page:\n%s", page)
 	}

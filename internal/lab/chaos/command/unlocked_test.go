@@ -1,0 +1,56 @@
+package command
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/redlock"
+)
+
+func TestLoggedUnlockedAccess(t *testing.T) {
+	unlocked := func(key string) string { return redlock.CheckHeld(t.Context(), key).Error() + "\n" }
+	bug := unlocked("orders/1")
+	for name, c := range map[string]struct {
+		withoutFaults, output string
+		want                  history.Outcome
+		hasBlindSpot          bool
+	}{
+		"long before the end":   {output: bug + strings.Repeat("ok\n", 2*keptLines), want: history.Fail},
+		"wrapped, in JSON":      {output: fmt.Sprintf(`{"err":%q}`, "save: "+bug), want: history.Fail},
+		"quoted twice":          {output: strconv.Quote(strconv.Quote(bug)), want: history.Fail},
+		"as a log message":      {output: "ERROR " + bug, want: history.Fail},
+		"late in a line":        {output: strings.Repeat("x", 1000) + bug, want: history.Fail},
+		"in a test that passes": {output: "=== RUN   TestA\n    a_test.go:1: " + bug + "--- PASS: TestA\n", want: history.Fail},
+		"beside a provoked one": {withoutFaults: unlocked("unit"), output: unlocked("unit") + bug, want: history.Fail},
+
+		"a lost lease":            {output: `redlock: check held "k": lease lost`, want: history.Pass},
+		"a closed locker":         {output: `redlock: check held "k": the locker has been closed`, want: history.Pass},
+		"provoked":                {withoutFaults: bug, output: bug, want: history.Pass},
+		"provoked, random keys":   {withoutFaults: unlocked("ann"), output: unlocked("bob"), want: history.Pass},
+		"more often under faults": {withoutFaults: bug, output: bug + unlocked("orders/2f"), want: history.Pass, hasBlindSpot: true},
+	} {
+		baseline := &Tested{digest: digestOf(c.withoutFaults)}
+		e := evidence{injected: 1, Tested: &Tested{FirstLock: 1, Faults: 1, digest: digestOf(c.output), baseline: baseline}}
+		if got := e.decide(); got != c.want || (len(e.BlindSpots) > 0) != c.hasBlindSpot {
+			t.Errorf("%s: got %s, want %s: %s", name, got, c.want, e.Conclusion)
+		}
+
+		quoted := fmt.Sprintf("%.200s", fmt.Sprint(e.Excerpt()))
+		if c.want == history.Fail && (e.Diagnosis != UnlockedAccess || !strings.Contains(quoted, "orders/1")) {
+			t.Errorf("%s: got the diagnosis %q and the excerpt %s", name, e.Diagnosis, quoted)
+		}
+	}
+}
+
+func TestUnlockedAccessesAreBounded(t *testing.T) {
+	var output strings.Builder
+	for i := range 2 * keptAccesses {
+		fmt.Fprintln(&output, redlock.CheckHeld(t.Context(), strings.Repeat("k", i+1)))
+	}
+	if got := digestOf(output.String()).unlocked; got.count != 2*keptAccesses || len(got.kinds) != keptAccesses {
+		t.Errorf("got %d errors of %d kinds", got.count, len(got.kinds))
+	}
+}

@@ -64,12 +64,11 @@ func withDocker(line string) string {
 	return fmt.Sprintf("env DOCKER_HOST='%s' %s", os.Getenv("DOCKER_HOST"), line)
 }
 
-// Apart from comments, the manual shows the script that TestChaosExample runs.
-func TestManualQuotesTheScript(t *testing.T) {
-	comment := regexp.MustCompile(`\s+# .*`)
-	quoted := fromManual(t, "(?s)```sh\n(#!.*?)```")[0]
-	if comment.ReplaceAllString(quoted, "") != comment.ReplaceAllString(read(t, "../../examples/counter/check.sh"), "") {
-		t.Error("the script in docs/chaos.md differs from examples/counter/check.sh")
+// The manual quotes the test that TestRecipeInAudit runs.
+func TestManualQuotesTheStore(t *testing.T) {
+	quoted := fromManual(t, "(?s)```go\n(.*?)```")[0]
+	if !strings.Contains(read(t, "../../examples/stock/stock_test.go"), quoted) {
+		t.Error("the method in docs/chaos.md differs from examples/stock/stock_test.go")
 	}
 }
 
@@ -95,10 +94,11 @@ func TestChaosNewUniversal(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	needRedisServer(t)
+	dial := regexp.MustCompile(`(?s)client := .*?redlock.Config\{\}\)`).FindString(read(t, "help/topics/faults.txt"))
 	dir := newService(t, map[string]string{"main.go": `package main
 import ("context"; "log"; "os"; "strings"; "time"; "github.com/quorumlock/quorumlock/redlock"; "github.com/redis/go-redis/v9")
 func main() {
-` + fromManual(t, "(?s)```go\n(client := redis.NewUniversalClient.*?)```")[0] + `
+` + dial + `
 	if err != nil {
 		log.Fatal(err)
 	}

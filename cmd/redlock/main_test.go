@@ -18,9 +18,9 @@ import (
 	"github.com/alicebob/miniredis/v2"
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/quorumlock/quorumlock/internal/inherited"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/runner"
+	"github.com/quorumlock/quorumlock/internal/testutil/inherited"
 )
 
 func TestMain(m *testing.M) {

@@ -15,8 +15,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/inherited"
 	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/internal/testutil/inherited"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 

@@ -13,7 +13,7 @@ import (
 	_ "github.com/go-sql-driver/mysql"
 	_ "github.com/lib/pq"
 
-	"github.com/quorumlock/quorumlock/internal/inherited"
+	"github.com/quorumlock/quorumlock/internal/testutil/inherited"
 )
 
 func TestMain(m *testing.M) { inherited.Reset(); m.Run() }

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
-	"github.com/quorumlock/quorumlock/internal/scenario"
+	"github.com/quorumlock/quorumlock/internal/testutil/scenario"
 	"github.com/quorumlock/quorumlock/quorum"
 )
 

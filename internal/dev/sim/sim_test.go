@@ -22,8 +22,8 @@ import (
 
 	"github.com/redis/go-redis/v9/logging"
 
-	"github.com/quorumlock/quorumlock/internal/inherited"
 	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/internal/testutil/inherited"
 )
 
 var (

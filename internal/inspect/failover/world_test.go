@@ -16,11 +16,11 @@ import (
 	"github.com/redis/go-redis/v9/logging"
 
 	"github.com/quorumlock/quorumlock/internal/access"
-	"github.com/quorumlock/quorumlock/internal/inherited"
 	"github.com/quorumlock/quorumlock/internal/inspect/sentinel"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/internal/testutil"
+	"github.com/quorumlock/quorumlock/internal/testutil/inherited"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 

@@ -87,7 +87,7 @@ func (s *scene) playFleet(f fleet) {
 			s.must(s.locker.Init(s.t.Context()))
 		}
 		if f.hasWaited && i > 0 {
-			s.waitInVain(leases[0].Key())
+			s.waitBriefly(leases[0].Key())
 		}
 		leases = append(leases, s.mustLock(fmt.Sprint("held/", i)))
 		time.Sleep(s.upTo(100 * ms))
@@ -98,13 +98,16 @@ func (s *scene) playFleet(f fleet) {
 	s.handshakes.Store(0)
 	s.beginEvent()
 	time.Sleep(redlock.DefaultTTL + time.Second)
+	if f.hasWaited {
+		time.Sleep(redlock.DefaultTTL) // until the subscriptions are back
+	}
 	s.recordLost(leases)
 	s.record("number of handshakes per process", float64(s.handshakes.Load())/float64(count))
 	s.happening.Wait()
 }
 
-// waitInVain makes the current process wait briefly for a key that another process holds.
-func (s *scene) waitInVain(key string) {
+// waitBriefly makes the current process wait briefly for a key that another process holds.
+func (s *scene) waitBriefly(key string) {
 	ctx, cancel := context.WithTimeout(s.t.Context(), 300*ms)
 	defer cancel()
 	if _, err := s.locker.Lock(ctx, key); !errors.Is(err, redlock.ErrHeld) {

@@ -50,7 +50,7 @@ func (w *simulation) addressListedTwice() string {
 		return ""
 	}
 
-	for _, n := range w.nodes {
+	for _, n := range w.list() {
 		stored, _ := w.master(n).Get(schema.NodesKey)
 		_, list, _ := strings.Cut(stored, " ")
 		var conf members.Configuration
@@ -97,6 +97,7 @@ func TestExcuses(t *testing.T) {
 		inBubble(t, func(t *testing.T) {
 			w := &simulation{t: t, listedTwiceAt: listedAt}
 			w.nodes = append(w.nodes, w.newNode(0))
+			w.given = w.nodes
 			w.addSpares()
 			_ = w.nodes[0].Set(schema.NodesKey, c.list)
 

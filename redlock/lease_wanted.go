@@ -16,7 +16,7 @@ import (
 // waiting. A waiting writer notifies all readers. For a semaphore, one holder is notified every two
 // seconds until a slot is free. In [Plain] mode, only waiters in this process are detected.
 //
-// If reconnecting to the nodes over TLS has taken seconds, other processes may go undetected for four
+// If connecting over TLS or a tunnel has taken seconds, other processes may go undetected for four
 // times as long, up to 24 s. For a key with several readers, both figures double.
 func (lease *Lease) Wanted() <-chan struct{} {
 	if lease == nil {

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/alicebob/miniredis/v2/server"
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/memory"
@@ -58,13 +59,19 @@ func (c *lateSubscription) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// handshakingProcess returns a process whose dials take long enough to contain a handshake, and counts them.
+// handshakingLink returns a link whose dials take long enough to contain a handshake.
+func handshakingLink() *memory.Link {
+	link := &memory.Link{}
+	link.Slow(time.Millisecond/2, 4*time.Millisecond)
+	return link
+}
+
+// handshakingProcess returns a process with such links, and counts its dials.
 func (nodes site) handshakingProcess(t *testing.T, cfg redlock.Config) (*redlock.Locker, *atomic.Int64) {
 	var dials atomic.Int64
 	var to []*redis.Options
 	for _, n := range nodes {
-		link := &memory.Link{}
-		link.Slow(time.Millisecond/2, 4*time.Millisecond)
+		link := handshakingLink()
 		to = append(to, testutil.Options(n.Name, func(ctx context.Context, network, addr string) (net.Conn, error) {
 			dials.Add(1)
 			return n.Dialer(link)(ctx, network, addr)
@@ -123,4 +130,90 @@ func TestIdleSubscriberAddsNoHandshake(t *testing.T) {
 			t.Errorf("got %d dials, want none", got)
 		}
 	})
+}
+
+// expectWanted makes rival wait for the lease's key, and checks that the holder notices within limit.
+func expectWanted(t *testing.T, lease *redlock.Lease, rival *redlock.Locker, limit time.Duration) {
+	t.Helper()
+	began := time.Now()
+	go rival.Lock(t.Context(), lease.Key())
+	noticed := isWanted(lease, 2*time.Minute)
+	if took := time.Since(began); took > limit {
+		t.Errorf("wanted is %v after %v; the lease's error is %v", noticed, took, lease.Err())
+	}
+}
+
+// The time for which a master lacks its replicas is not a queue of handshakes.
+func TestResubscribeAfterUnconfirmedWrites(t *testing.T) {
+	testutil.Sweep(t)
+	inPhases(t, 8, 8*time.Second, func(t *testing.T, phase time.Duration) {
+		s := newOutageSite(t, 1, 100*time.Microsecond)
+		l, rival := s.process(), s.process()
+		mustUnlock(t, testutil.Lock(t, l, "connect"))
+		until := time.Now().Add(20*time.Second + phase)
+		n := s.servers[0]
+		n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+			if cmd == "WAIT" && time.Now().Before(until) {
+				time.Sleep(200 * time.Millisecond)
+				c.WriteInt(0)
+				return true
+			}
+			return n.Answer(c, cmd, args...)
+		})
+		expectWanted(t, testutil.Lock(t, l, "k"), rival, 3*time.Second)
+	})
+}
+
+// Occasional late replies do not prolong the delay beyond the limit that Wanted documents.
+func TestResubscribeDespiteLateReplies(t *testing.T) {
+	testutil.Sweep(t)
+	inPhases(t, 3, time.Second, func(t *testing.T, phase time.Duration) {
+		nodes := startWarmNodes(t, 1)
+		rival, _ := nodes.process(t, redlock.Config{}, 0)
+		link := handshakingLink()
+		l := testutil.Locker(t, redlock.Config{}, testutil.Options(nodes[0].Name, nodes[0].Dialer(link)))
+		otherReader, _ := nodes.process(t, redlock.Config{}, 0)
+		mustRLock(t, otherReader, "k")
+		lease := mustRLock(t, l, "k")
+		lease.Wanted()
+		time.Sleep(time.Second + phase)
+
+		hang := func(d time.Duration) {
+			link.SetFault(memory.Hung)
+			go l.Holder(t.Context(), "other")
+			time.Sleep(d)
+			link.SetFault(memory.Healthy)
+		}
+		link.Reset()
+		hang(3 * time.Second)
+		done := make(chan struct{})
+		go func() {
+			defer close(done)
+			for range 12 {
+				time.Sleep(10 * time.Second)
+				hang(600 * time.Millisecond)
+			}
+		}()
+		expectWanted(t, lease, rival, 48*time.Second)
+		<-done
+	})
+}
+
+// The wait for a Sentinel to name another master is not a queue at that master.
+func TestResubscribeAfterAFailover(t *testing.T) {
+	testutil.Sweep(t)
+	for _, kind := range outageKinds[3:] {
+		t.Run(kind.name, func(t *testing.T) {
+			inPhases(t, 6, 3*time.Second, func(t *testing.T, phase time.Duration) {
+				s := newOutageSite(t, kind.replicas, 100*time.Microsecond)
+				testutil.Lock(t, s.process(), "k").Wanted()
+				time.Sleep(time.Second + phase)
+				kind.run(s, 3*time.Second)
+				time.Sleep(2 * time.Second)
+				if len(s.servers[1].PubSubChannels("")) == 0 {
+					t.Error("the new master has no subscriber")
+				}
+			})
+		})
+	}
 }

@@ -93,7 +93,7 @@ func (l *link) close() {
 // otherwise opens one. It ignores the context, because the connector sets its own time limits.
 func (l *link) dial(context.Context, string, string) (net.Conn, error) {
 	l.node.openedAt.Store(notOpen)
-	l.node.connector.Suspect()
+	l.node.connector.RequireAnswer()
 	l.dials.Add(1)
 	isRoutine := l.routineDial.Swap(false)
 	if !isRoutine {
@@ -156,7 +156,8 @@ func (l *link) endTry(outage *nodeerr.Error) {
 	if l.wait.late {
 		c.RecordLate(l.usedAt.Mono())
 	}
-	if l.wait.answered && outage == nil {
+	// A timely error also shows that any queue has ended. After a late one, the delay may have had the same cause.
+	if l.wait.answered && (outage == nil || !l.wait.late) {
 		c.RecordServed(time.Duration(l.dialedAt.Load()))
 	}
 
@@ -180,7 +181,7 @@ func (l *link) endTry(outage *nodeerr.Error) {
 // through [connection.Hooks.Overdue], on the sender's goroutine.
 func (l *link) readOverdue(c net.Conn, p []byte, deadline time.Time) (int, error) {
 	l.wait.overdue = true
-	l.node.connector.Suspect()
+	l.node.connector.RequireAnswer()
 	return l.transferSlowly(func() (int, error) { return c.Read(p) }, c.SetReadDeadline, deadline, connection.Incumbent{Conn: c})
 }
 

@@ -49,7 +49,7 @@ func (g subscriptionGate) turnAt(p Purpose) time.Duration {
 	return g.firstAt + time.Duration(p)*g.period
 }
 
-// stagger postpones the turns after a dial or batch that has taken took. random is in [0, 1).
+// stagger postpones the turns after a new connection has needed took to answer or fail. random is in [0, 1).
 func (g *subscriptionGate) stagger(now, took time.Duration, s situation, random float64) {
 	unqueued := s.fastest + reconnectTrips*s.trip + s.unit/4
 	if took <= unqueued {
@@ -84,32 +84,30 @@ func (c *Connector) RecordServed(dialedAt time.Duration) {
 	c.notifyLocked()
 }
 
-// StaggerSubscriptions delays subscriptions by how long a dial or batch has had to queue. It began at
-// the given monotonic time, and has just been answered or failed.
+// StaggerSubscriptions delays subscriptions by how long a connection has had to queue. Its dial began at
+// the given monotonic time, and it has just answered or failed.
 func (c *Connector) StaggerSubscriptions(began time.Duration) {
 	now := clock.Now()
 	s := c.situation(now)
+	took := min(now.Mono()-began, c.route.SinceFailover()) // Waiting for a new master is not queuing at it.
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.gate.stagger(now.Mono(), now.Mono()-began, s, rand.Float64())
+	c.gate.stagger(now.Mono(), took, s, rand.Float64())
 }
 
-// RecordLate records that a batch that began at the given monotonic time has exceeded the timeout. If the
-// delay was still running, it starts over. Otherwise all processes whose delays have ended meanwhile would
-// dial at once.
+// RecordLate records that a batch that began at the given monotonic time has exceeded the timeout. Its time
+// does not count toward the delay. Otherwise all processes whose turns have come meanwhile would dial at once.
 func (c *Connector) RecordLate(began time.Duration) {
 	c.mu.Lock()
-	wasDelayed := c.gate.turnAt(ReadersChannel) > began
-	c.mu.Unlock()
-
-	if wasDelayed {
-		c.StaggerSubscriptions(began)
+	defer c.mu.Unlock()
+	if c.gate.turnAt(ReadersChannel) > began {
+		c.gate.firstAt += clock.Now().Mono() - began
 	}
 }
 
-// Suspect records that the connection for requests may be broken, until it next answers.
-func (c *Connector) Suspect() {
+// RequireAnswer makes subscriptions wait until the connection for requests next answers, because it may be broken.
+func (c *Connector) RequireAnswer() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.gate.isServing = false

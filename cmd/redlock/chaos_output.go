@@ -2,7 +2,6 @@ package main
 
 import (
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"path/filepath"
@@ -57,15 +56,9 @@ func (p *runPrinter) verdict(r *command.Report) {
 	}
 }
 
-// finish prints what remains to be said about a run that returned err, and maps it to an exit code. A full disk
-// overrules a pass, even one that has been printed.
+// finish prints what remains to be said about a run that returned err, and maps it to an exit code. It prints
+// the verdict again if a problem with the disk has overruled a pass.
 func (p *runPrinter) finish(r *command.Report, dir string, err error) error {
-	if r.Verdict.Outcome == history.Pass && errors.Is(err, chaos.ErrDiskFull) {
-		r.Verdict.Outcome = history.Unknown
-		r.Verdict.Why = append(r.Verdict.Why, chaos.ErrDiskFull.Error())
-		r.Conclusion = "Nothing failed, but the report could not be saved."
-	}
-
 	if p.printed != r.Verdict.Outcome {
 		p.verdict(r)
 	}

@@ -80,6 +80,7 @@ func TestVerdictStaysLast(t *testing.T) {
 		r := &command.Report{Report: chaos.Report{Verdict: history.Verdict{Outcome: history.Pass}}}
 		p.verdict(r)
 		p.event(chaos.Event{Text: "writing the report", Hint: true})
+		r.Verdict.Outcome = want[len(want)-1] // as chaos.Run.Write leaves it
 		err := p.finish(r, "dir", writeErr)
 
 		var got []history.Outcome

@@ -11,7 +11,7 @@ import (
 // This file keeps a run's history on the disk that gets its report, and watches the space there.
 
 // ErrDiskFull means that the report's directory has run out of space.
-var ErrDiskFull = errors.New("the disk is full: free some space, or choose another disk with --out")
+var ErrDiskFull = errors.New("the disk is full: free some space, or change --out")
 
 // SpoolHistory makes the history use a file in the report's directory, if the run has one. The directory for
 // temporary files would not do, because it may be in memory. The attempts cannot be read after discard.
@@ -22,7 +22,7 @@ func (r *Run) SpoolHistory() (discard func(), err error) {
 
 	file, err := os.CreateTemp(r.Dir, "history-")
 	if isDiskFull(err) {
-		err = ErrDiskFull
+		return nil, ErrDiskFull
 	}
 	if err != nil {
 		return nil, fmt.Errorf("create a file for the history: %w", err)

@@ -3,6 +3,7 @@ package chaos
 import (
 	"errors"
 	"io"
+	"os"
 	"syscall"
 	"testing"
 
@@ -26,5 +27,16 @@ func TestFullDiskIsNoticed(t *testing.T) {
 	}
 	if err := r.CheckDisk(); !errors.Is(err, ErrDiskFull) {
 		t.Errorf("got %v, want ErrDiskFull", err)
+	}
+}
+
+func TestIncompleteFileIsRemoved(t *testing.T) {
+	dir := t.TempDir()
+	err := writeFile(dir, "report.json", func(w io.Writer) error {
+		_, _ = io.WriteString(w, `{"verdict": {"outcome": "pass"`)
+		return syscall.ENOSPC
+	})
+	if files, _ := os.ReadDir(dir); !isDiskFull(err) || len(files) > 0 {
+		t.Errorf("got %v, and the files %v", err, files)
 	}
 }

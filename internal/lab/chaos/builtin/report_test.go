@@ -2,6 +2,7 @@ package builtin
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -210,6 +211,79 @@ func TestVerdictPrecedesTheFiles(t *testing.T) {
 	if lines := bytes.Count(attempts, []byte("\n")); lines != 5900 || len(p.History.Attempts) == lines {
 		t.Errorf("got %d lines, and %d attempts in memory", lines, len(p.History.Attempts))
 	}
+}
+
+// A flakyFile fails one read after err has been set.
+type flakyFile struct {
+	*os.File
+	err error
+}
+
+func (f *flakyFile) ReadAt(p []byte, at int64) (int, error) {
+	if err := f.err; err != nil {
+		f.err = nil
+		return 0, err
+	}
+	return f.File.ReadAt(p, at)
+}
+
+// A problem with the disk after the verdict withdraws a pass from every file. A failure stands.
+func TestDiskFailsAfterTheVerdict(t *testing.T) {
+	for name, c := range map[string]struct {
+		err        error
+		violations int
+		want       history.Outcome
+	}{
+		"full":                   {syscall.ENOSPC, 0, history.Unknown},
+		"unreadable":             {syscall.EIO, 0, history.Unknown},
+		"full after a violation": {syscall.ENOSPC, 1, history.Fail},
+	} {
+		t.Run(name, func(t *testing.T) {
+			p := newReplay(t, time.Minute, 100)
+			p.addTwoHolders(2*time.Second, c.violations)
+			file := p.moveToFlakyFile(t)
+			p.Judged = func(*chaos.Report) { file.err = c.err }
+
+			r, err := p.report(p.Duration)
+			if err == nil || r.Verdict.Outcome != c.want {
+				t.Fatalf("got %s and %v, want %s and an error", r.Verdict.Outcome, err, c.want)
+			}
+			if line := "redlock: chaos: " + err.Error(); len(line) > 80 {
+				t.Errorf("%q is too wide", line)
+			}
+
+			read := func(name string) []byte {
+				data, err := os.ReadFile(filepath.Join(p.Dir, name))
+				testutil.Must(t, err)
+				return data
+			}
+			var saved chaos.Report
+			testutil.Must(t, json.Unmarshal(read("report.json"), &saved))
+			if saved.Verdict.Outcome != c.want {
+				t.Errorf("report.json says %s", saved.Verdict.Outcome)
+			}
+			for _, name := range []string{"index.html", "picture.svg"} {
+				if !bytes.Contains(read(name), []byte(r.Conclusion)) {
+					t.Errorf("%s does not say %q", name, r.Conclusion)
+				}
+			}
+		})
+	}
+}
+
+func (p *replay) moveToFlakyFile(t *testing.T) *flakyFile {
+	f, err := os.Create(filepath.Join(t.TempDir(), "history"))
+	testutil.Must(t, err)
+	t.Cleanup(func() { _ = f.Close() })
+
+	file := &flakyFile{File: f}
+	attempts := slices.Collect(p.History.All())
+	p.History.Attempts = nil
+	p.History.SpoolTo(file)
+	for _, a := range attempts {
+		p.History.Add(a)
+	}
+	return file
 }
 
 // Two holders are announced while both still hold the key, but only once the first is known not to have released it.

@@ -59,3 +59,15 @@ func TestHealthyTime(t *testing.T) {
 		}
 	}
 }
+
+// BenchmarkHealthyTime measures a day with an outage every 5 s.
+func BenchmarkHealthyTime(b *testing.B) {
+	line := timeline{exited: 24 * time.Hour}
+	for at := time.Second; at < line.exited; at += 5 * time.Second {
+		line.faults = append(line.faults, history.Fault{Nodes: []int{1, 2}, Begin: at, Ending: at + time.Second})
+		line.outages = append(line.outages, history.Span{From: at, Until: at + 3*time.Second})
+	}
+	for b.Loop() {
+		line.healthyTime(2 * time.Second)
+	}
+}

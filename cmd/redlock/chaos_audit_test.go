@@ -123,7 +123,7 @@ func TestChaosFindsOverruns(t *testing.T) {
 		says        string
 	}{
 		{"MODE=fenced WORK=4s BUG=1", cut, exitFail, `FAIL Work on "jobs/export" outlived its lease`},
-		{"MODE=fenced WORK=4s", cut, exitPass, "cut:holder ×"},
+		{"MODE=fenced WORK=4s", cut, exitPass, "disconnected a lock holder"},
 		{"MODE=fenced WORK=200ms BUG=1", cut, exitUnknown, "ends before a rival can take over"},
 		{"MODE=plain TTL=2s WORK=4s BUG=1", audit, exitFail, "FAIL work stops when its lease is lost"},
 		{"MODE=plain TTL=2s WORK=4s", audit, exitPass, "Not applicable to this setup: kill-minority, stale-holder."},

@@ -94,6 +94,21 @@ func TestChaosCommandVerdicts(t *testing.T) {
 	wantChaos(t, exitFail, "fails without faults, so the audit stopped", "audit", "--", "false")
 }
 
+// A command that would run forever is stopped when its output can no longer be saved.
+func TestChaosStopsWithoutRoomForOutput(t *testing.T) {
+	const service = `trap 'exit 0' TERM; redlock run k -- true; seq 40000; while sleep 0.1; do :; done`
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, "sh", "-c", `ulimit -f 512; exec "$@"`, "sh",
+		"redlock", "chaos", "--nodes", "embedded:3", "--out", t.TempDir(), "--", "sh", "-c", service)
+	out, _ := cmd.CombinedOutput()
+
+	end := strings.Join(strings.Fields(string(out[max(0, len(out)-2000):])), " ")
+	if code := cmd.ProcessState.ExitCode(); code != exitUnknown || !strings.Contains(end, "output could not be saved") {
+		t.Errorf("got exit code %d after: %s", code, end)
+	}
+}
+
 // A lock in another database is granted without a restart wait.
 func TestChaosOnAnotherDatabase(t *testing.T) {
 	needRedisServer(t)

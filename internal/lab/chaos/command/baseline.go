@@ -19,7 +19,7 @@ const longestBaseline = 10 * time.Minute
 // needsBaseline reports whether only a run without faults can tell if the errors of CheckHeld are intended.
 func (e *evidence) needsBaseline() bool {
 	isUndecided := e.baseline == nil && e.digest.unlocked.count > 0 && !e.failedOnUnlockedAccess()
-	return isUndecided && e.injected > 0 && !e.interrupted
+	return isUndecided && e.injected > 0 && !e.interrupted && !e.diskFailed
 }
 
 // runBaseline runs the command on new nodes without faults. It returns nil if that run stopped early.

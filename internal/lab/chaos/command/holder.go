@@ -98,7 +98,7 @@ func (c *run) newSearch(fault testbed.FaultKind, patience time.Duration) *search
 			s.keyHits[h.Key]++
 		}
 		if earlier.fault.Kind == testbed.Cut && earlier.fault.Adaptive {
-			if rival, until := witness(h, c.tap.Successors(h)); until.After(s.spared[rival.Client]) {
+			if rival, until := witness(h, c.tap.Successor(h)); until.After(s.spared[rival.Client]) {
 				s.spared[rival.Client] = until
 			}
 		}

@@ -146,11 +146,11 @@ func (s *strike) effect(h tap.Hold, stopped, exited time.Time) Effect {
 // A cut hides when the work ended, so this judges by similar holds: their typical length, which is 0 if
 // none was released, and the hold that took over. The typical length alone can be too low, because
 // holds that are cut have no length, and those at the end of a run are often canceled.
-func effectOfCut(h tap.Hold, successors []tap.Hold, typical time.Duration) Effect {
+func effectOfCut(h, rival tap.Hold, typical time.Duration) Effect {
 	untilRival := h.TakenOver.Sub(h.From)
 	renewedFor := func(other tap.Hold) time.Duration { return other.Renewed.Sub(other.From) }
 	switch {
-	case typical > untilRival, renewedFor(h) > h.TTL, len(successors) > 0 && renewedFor(successors[0]) > untilRival:
+	case typical > untilRival, renewedFor(h) > h.TTL, renewedFor(rival) > untilRival:
 		return TakenOver
 	case typical == 0:
 		return CutShort
@@ -160,10 +160,9 @@ func effectOfCut(h tap.Hold, successors []tap.Hold, typical time.Duration) Effec
 
 // witness returns the hold whose length will tell whether a cut counts, and by when it will have done so.
 // The time is zero if there is no need to wait.
-func witness(h tap.Hold, successors []tap.Hold) (tap.Hold, time.Time) {
-	if len(successors) == 0 || !successors[0].Released.IsZero() || effectOfCut(h, successors, 0) == TakenOver {
+func witness(h, rival tap.Hold) (tap.Hold, time.Time) {
+	if rival.From.IsZero() || !rival.Released.IsZero() || effectOfCut(h, rival, 0) == TakenOver {
 		return tap.Hold{}, time.Time{}
 	}
-	rival := successors[0]
 	return rival, rival.From.Add(h.TakenOver.Sub(h.From) + rival.TTL/2) // It is renewed at least that often.
 }

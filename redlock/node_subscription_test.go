@@ -143,6 +143,28 @@ func expectWanted(t *testing.T, lease *redlock.Lease, rival *redlock.Locker, lim
 	}
 }
 
+// A subscription that was refused for its password is retried as soon as requests work again.
+func TestResubscribeAfterAWrongPassword(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startWarmNodes(t, 1)
+		l, _ := nodes.process(t, redlock.Config{}, 0)
+		lease := testutil.Lock(t, l, "k")
+		lease.Wanted()
+		time.Sleep(time.Second)
+
+		nodes[0].Server().SetPreHook(func(c *server.Peer, _ string, _ ...string) bool {
+			c.WriteError("WRONGPASS invalid username-password pair or user is disabled.")
+			return true
+		})
+		nodes[0].Reset()
+		time.Sleep(2 * time.Second)
+		nodes[0].Server().SetPreHook(nodes[0].Answer)
+
+		rival, _ := nodes.process(t, redlock.Config{}, 0)
+		expectWanted(t, lease, rival, 3*time.Second)
+	})
+}
+
 // The time for which a master lacks its replicas is not a queue of handshakes.
 func TestResubscribeAfterUnconfirmedWrites(t *testing.T) {
 	testutil.Sweep(t)

@@ -23,8 +23,8 @@ var (
 	// unlockedAccess matches the errors of redlock.CheckHeld that correct code never gets, however often a
 	// logger has quoted them. It captures the key and the reason.
 	unlockedAccess = regexp.MustCompile(`redlock: check held \\*"?(.*?)\\*"?: (the context has no lease|the context has a lease only|the lease has already been unlocked)`)
-	// keyID matches a part of a key that may differ between runs.
-	keyID = regexp.MustCompile(`[[:alnum:]]*\d[[:alnum:]]*`)
+	// keyID matches a part of a key that may differ between runs: a UUID, or a word with a digit.
+	keyID = regexp.MustCompile(`[[:xdigit:]]{8}(-[[:xdigit:]]{4}){3}-[[:xdigit:]]{12}|[[:alnum:]]*\d[[:alnum:]]*`)
 )
 
 // accesses summarizes the unlocked access that CheckHeld has reported.
@@ -43,17 +43,14 @@ func (k accessKind) sameAs(other accessKind) bool {
 	return k.pattern == other.pattern && k.reason == other.reason
 }
 
-// add records a line if it reports unlocked access.
+// add records the unlocked access that a line reports. A logger prints joined errors on one line.
 func (a *accesses) add(line chaos.Line) {
-	found := unlockedAccess.FindStringSubmatch(line.Text)
-	if found == nil {
-		return
-	}
-
-	a.count++
-	kind := accessKind{pattern: keyID.ReplaceAllString(found[1], "*"), reason: found[2], first: fromMatch(line, found[0])}
-	if len(a.kinds) < keptAccesses && !slices.ContainsFunc(a.kinds, kind.sameAs) {
-		a.kinds = append(a.kinds, kind)
+	for _, found := range unlockedAccess.FindAllStringSubmatch(line.Text, -1) {
+		a.count++
+		kind := accessKind{pattern: keyID.ReplaceAllString(found[1], "*"), reason: found[2], first: fromMatch(line, found[0])}
+		if len(a.kinds) < keptAccesses && !slices.ContainsFunc(a.kinds, kind.sameAs) {
+			a.kinds = append(a.kinds, kind)
+		}
 	}
 }
 
@@ -68,8 +65,10 @@ func fromMatch(line chaos.Line, match string) chaos.Line {
 
 // beyond returns the first error of a kind that usual lacks, or nil.
 func (a accesses) beyond(usual accesses) *chaos.Line {
-	// A test with random keys provokes other kinds in every run, but no more errors.
-	if a.count <= usual.count || len(usual.kinds) == keptAccesses {
+	// A test with random keys provokes other kinds in every run, but no more errors. If faults slow it
+	// down, it provokes fewer, which must not hide an additional kind.
+	mayBeRandom := a.count == usual.count || a.count < usual.count && len(a.kinds) <= len(usual.kinds)
+	if mayBeRandom || len(usual.kinds) == keptAccesses {
 		return nil
 	}
 	for _, kind := range a.kinds {

@@ -25,12 +25,16 @@ func TestLoggedUnlockedAccess(t *testing.T) {
 		"late in a line":        {output: strings.Repeat("x", 1000) + bug, want: history.Fail},
 		"in a test that passes": {output: "=== RUN   TestA\n    a_test.go:1: " + bug + "--- PASS: TestA\n", want: history.Fail},
 		"beside a provoked one": {withoutFaults: unlocked("unit"), output: unlocked("unit") + bug, want: history.Fail},
+		"second in its line":    {withoutFaults: unlocked("unit"), output: strconv.Quote(unlocked("unit") + bug), want: history.Fail},
+		"fewer provoked ones":   {withoutFaults: strings.Repeat(unlocked("unit"), 5), output: unlocked("unit") + bug, want: history.Fail},
 
 		"a lost lease":            {output: `redlock: check held "k": lease lost`, want: history.Pass},
 		"a closed locker":         {output: `redlock: check held "k": the locker has been closed`, want: history.Pass},
 		"provoked":                {withoutFaults: bug, output: bug, want: history.Pass},
 		"provoked, random keys":   {withoutFaults: unlocked("ann"), output: unlocked("bob"), want: history.Pass},
 		"more often under faults": {withoutFaults: bug, output: bug + unlocked("orders/2f"), want: history.Pass, hasBlindSpot: true},
+		"a UUID with a group of letters": {withoutFaults: bug, output: bug + unlocked("orders/1b4e28ba-face-41d2-883f-0016d3cca427"),
+			want: history.Pass, hasBlindSpot: true},
 	} {
 		baseline := &Tested{digest: digestOf(c.withoutFaults)}
 		e := evidence{injected: 1, Tested: &Tested{FirstLock: 1, Faults: 1, digest: digestOf(c.output), baseline: baseline}}

@@ -14,10 +14,9 @@ import (
 // The environment variable BUG breaks it.
 func counterTest(t *testing.T) string {
 	return newService(t, map[string]string{"counter_test.go": `package service
-import ("context"; "os"; "sync"; "testing"; "time"; "github.com/quorumlock/quorumlock/redlock")
+import ("os"; "sync"; "testing"; "time"; "github.com/quorumlock/quorumlock/redlock")
 func TestCounter(t *testing.T) {
-	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
-	defer cancel()
+	ctx := t.Context()
 	var mu sync.Mutex
 	var newest, counter, writes uint64
 	access := func(lease *redlock.Lease, use func()) {
@@ -30,7 +29,7 @@ func TestCounter(t *testing.T) {
 	}
 	var instances sync.WaitGroup
 	for range 3 {
-		locker, err := redlock.DialEnv(redlock.Config{})
+		locker, err := redlock.DialEnv(redlock.Config{MaxWait: 3 * time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -219,4 +218,18 @@ func main() {
 	startChaos(t, dir, "redlock chaos kill-minority --nodes embedded:3 -- ./service correct").wantExit(exitPass, "running the command again")
 	startChaos(t, dir, "redlock chaos audit --nodes embedded:3 --skip kill-majority,stale-holder -- ./service correct").
 		wantExit(exitPass, "(no-faults) CheckHeld reported")
+}
+
+// A run without faults that is terminated before it provokes an error does not show that faults caused that error.
+func TestChaosIgnoresUnfinishedBaseline(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	needRedisServer(t)
+	dir := writeFiles(t, map[string]string{"check.sh": `#!/bin/sh
+redlock run k -- sleep 1
+mkdir ran || exec sleep 300
+echo 'redlock: check held "provoked": the context has no lease'
+`})
+	r := startChaos(t, dir, "redlock chaos --nodes process:3 --duration 2s --fault slow:1:1ms@0s+1s -- ./check.sh")
+	r.wantExit(exitPass, "did not finish without faults")
 }

@@ -74,3 +74,31 @@ func TestTooOldServersAreRefused(t *testing.T) {
 		w.expect(w.run("status"), exitPass, "3 of 3")
 	})
 }
+
+// Grants use EVALSHA, so nothing vouches for a server that allows only EVAL.
+func TestServersWithoutEVALSHAAreRefused(t *testing.T) {
+	for _, refusal := range []string{"ERR unknown command 'evalsha'", "NOPERM this user has no permissions to run the 'evalsha' command"} {
+		for _, args := range [][]string{
+			{"init", "-a", "d"}, {"nodes", "set", "b,c,d", "--yes"}, {"status", "--ready", "a"}, {"status", "--can-stop", "b"}, {"doctor"},
+		} {
+			inWorld(t, func(w *world) {
+				for _, n := range []*memory.Node{w.nodes[0], w.nodes[3]} {
+					n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
+						if cmd == "EVALSHA" {
+							c.WriteError(refusal)
+							return true
+						}
+						return n.Answer(c, cmd, args...)
+					})
+				}
+
+				o := w.run(args...)
+				if o.code == exitPass {
+					w.Errorf("%s: %q: got %+v", refusal, args, o)
+				}
+				w.expect(o, o.code, "evalsha")
+				w.must("lock", "--wait", "1s", "k")
+			})
+		}
+	}
+}

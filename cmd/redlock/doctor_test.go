@@ -162,6 +162,7 @@ func TestDoctorFindsASharedDirectory(t *testing.T) {
 		"separate directories":    {second: []string{"--dir", t.TempDir()}},
 		"separate snapshots":      {second: []string{"--dbfilename", "own.rdb"}},
 		"snapshots are not read":  {both: []string{"--appendonly", "yes"}, second: []string{"--appendfilename", "own.aof"}},
+		"one is a replica":        {second: []string{"--replicaof", "127.0.0.1", testutil.FreePort(t)}},
 		"CONFIG is not available": {both: []string{"--rename-command", "CONFIG", ""}},
 	} {
 		t.Run(name, func(t *testing.T) {

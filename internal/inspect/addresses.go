@@ -26,6 +26,8 @@ type endpoint struct {
 	err error // why the server could not be read
 	members.Identity
 	info sentinel.Info // empty if the server denies INFO
+
+	aliases []string // the server's other addresses; set only in [twins]
 }
 
 func (e endpoint) isGiven() bool { return e.options != nil }

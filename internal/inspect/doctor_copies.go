@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/inspect/advice"
 	"github.com/quorumlock/quorumlock/internal/members"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
@@ -42,12 +43,18 @@ func (t twins) byAge() (older, newer endpoint) {
 // remedy returns the advice for the twins. It names the server to stop if their data tells, because stopping
 // the other one can stop all locking.
 func (t twins) remedy() advice.Do {
+	// Servers that share a directory all load the data of the one that wrote last, even if it has moved out since.
 	if former, successor := t.byAge(); former.Generation != "" && former.Generation < successor.Generation {
-		return advice.StopFormer.With(former.addr, successor.addr)
+		stop := advice.StopFormer.With(former.addr, successor.addr)
+		if former.isAtOtherNode() && former.isIndependent() {
+			return advice.EmptyCopy.With(former.addr, stop)
+		}
+		return stop
 	}
 
-	// Servers that share a directory all load the data of the one that wrote last.
 	switch {
+	case !t[0].isIndependent() || !t[1].isIndependent():
+		return advice.SeparateCopy
 	case t[0].isAtOtherNode():
 		return advice.EmptyCopy.With(t[0].addr, advice.SeparateCopy)
 	case t[1].isAtOtherNode() || t[1].isGiven():
@@ -56,11 +63,19 @@ func (t twins) remedy() advice.Do {
 	return advice.SeparateCopy
 }
 
-// isAtOtherNode reports whether the server's own list assigns its address to another node.
+// isAtOtherNode reports whether the server's own list assigns one of its addresses to another node.
 func (e endpoint) isAtOtherNode() bool {
 	return slices.ContainsFunc(membersOf(e.Conf), func(m members.Member) bool {
-		return m.ID != e.ID && slices.Contains(m.Addrs, e.addr)
+		return m.ID != e.ID && (m.HasAddr(e.addr) || slices.ContainsFunc(e.aliases, m.HasAddr))
 	})
+}
+
+// isIndependent reports whether the server is a master outside any group or cluster. No other server may be restarted
+// in an empty directory: a master's replicas would copy its empty data set, and a cluster's server would lose its slots.
+func (e endpoint) isIndependent() bool {
+	hasReplicas := e.Replicas > 0 || e.info.Number("connected_slaves") > 0
+	isInGroup := access.Indirect(e.addr) || e.info["cluster_enabled"] == "1"
+	return e.info["role"] == "master" && !hasReplicas && !isInGroup
 }
 
 // checkCopies reports the result of [Deployment.findCopies].
@@ -133,13 +148,18 @@ func copiesAmong(all []endpoint) (copies []twins) {
 // twinsAmong returns all twins. A server with several addresses appears under the first.
 func twinsAmong(all []endpoint) (found []twins) {
 	var masters []endpoint
-	for _, e := range all {
+	for i, e := range all {
 		isMaster := e.Conf != nil && e.info["role"] == "master" && e.info["run_id"] != ""
-		isAlias := slices.ContainsFunc(masters, func(m endpoint) bool { return m.ID == e.ID && m.info["run_id"] == e.info["run_id"] })
-		if !isMaster || isAlias {
+		isAlias := func(other endpoint) bool { return other.ID == e.ID && other.info["run_id"] == e.info["run_id"] }
+		if !isMaster || slices.ContainsFunc(masters, isAlias) {
 			continue
 		}
 
+		for _, later := range all[i+1:] {
+			if isAlias(later) {
+				e.aliases = append(e.aliases, later.addr)
+			}
+		}
 		for _, earlier := range masters {
 			if earlier.ID == e.ID {
 				found = append(found, twins{earlier, e})

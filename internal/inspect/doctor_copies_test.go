@@ -141,29 +141,67 @@ func TestFormerServerIsNamed(t *testing.T) {
 
 // If all servers have loaded one node's data, doctor says to empty the others, and that restores all nodes.
 func TestServersWithOneNodesData(t *testing.T) {
-	toEmpty := regexp.MustCompile(`share a data directory.* restart (\w):6379`)
-	for _, last := range []string{"a", "b", "c"} {
-		onNetwork(t, "abc", "", func(n *network) {
-			n.clone(strings.Repeat(last, 3), "abc")
-			for _, server := range n.servers {
-				server.Restart(false)
-			}
-
-			for _, f := range problemsOf(n.T, n.open("abc")) {
-				if named := toEmpty.FindStringSubmatch(f.Do); named != nil {
-					n.servers[named[1][0]].Restart(true)
+	for _, given := range []string{"abc", "pqr"} { // The list does not store the latter addresses.
+		for _, last := range []string{"a", "b", "c"} {
+			onNetwork(t, "abc", "", func(n *network) {
+				n.clone(strings.Repeat(last, 3), "abc")
+				for i, name := range []byte("abc") {
+					n.servers[name].Restart(false)
+					n.point(given[i], n.servers[name])
 				}
-			}
-			if n.dump(last) == "" {
-				n.Errorf("the advice has emptied %s, which had its own data", last)
-			}
 
-			n.open("abc").Diagnose(n.Context()) // starts the restart waits
-			time.Sleep(2 * redlock.DefaultMaxTTL)
-			if found := problemsOf(n.T, n.open("abc")); len(found) > 0 {
-				n.Errorf("%s: got %+v after following the advice", last, found)
-			}
-		})
+				n.emptyNamedCopies(given)
+				if n.dump(last) == "" {
+					n.Errorf("%s: the advice has emptied %s, which had its own data", given, last)
+				}
+				n.wantRecovery()
+			})
+		}
+	}
+}
+
+// A server that loads the files that another has left behind is still needed for its own node.
+func TestServerWithAFormerServersData(t *testing.T) {
+	onNetwork(t, "abc", "x", func(n *network) {
+		n.replace('a', 'x')
+		n.clone("a", "b")
+		n.servers['b'].Restart(false)
+
+		n.emptyNamedCopies("abc")
+		n.wantRecovery()
+	})
+}
+
+// Doctor never says to empty a master that has replicas, because they would copy its empty data set.
+func TestCopyWithReplicasIsNotEmptied(t *testing.T) {
+	onNetwork(t, "abc", "", func(n *network) {
+		n.clone("a", "b")
+		n.servers['b'].SetInfo(map[string]string{"connected_slaves": "1"})
+
+		n.emptyNamedCopies("abc")
+		if n.dump("b") == "" {
+			n.Error("the advice has emptied b")
+		}
+	})
+}
+
+// emptyNamedCopies follows doctor's advice for servers that share a directory.
+func (n *network) emptyNamedCopies(given string) {
+	toEmpty := regexp.MustCompile(`share a data directory.* restart (\w):6379`)
+	for _, f := range problemsOf(n.T, n.open(given)) {
+		if named := toEmpty.FindStringSubmatch(f.Do); named != nil {
+			n.hosts[named[1][0]].Restart(true)
+		}
+	}
+}
+
+// wantRecovery checks that doctor finds no problem once the restart waits have passed.
+func (n *network) wantRecovery() {
+	n.Helper()
+	n.open("abc").Diagnose(n.Context()) // starts the restart waits
+	time.Sleep(2 * redlock.DefaultMaxTTL)
+	if found := problemsOf(n.T, n.open("abc")); len(found) > 0 {
+		n.Errorf("got %+v after following the advice", found)
 	}
 }
 

@@ -26,12 +26,12 @@ type dataFiles struct {
 	config map[string]string
 }
 
-// checkDirectories warns about each directory in which one server would load another's data.
+// checkDirectories warns about each directory in which one independent master would load another's data.
 func (d *Deployment) checkDirectories(ctx context.Context, endpoints []endpoint) (found findings) {
 	var servers []endpoint
 	for _, e := range endpoints {
 		isAlias := slices.ContainsFunc(servers, func(s endpoint) bool { return s.info["run_id"] == e.info["run_id"] })
-		if !isAlias && e.isLocalProcess() {
+		if !isAlias && e.isIndependent() && e.isLocalProcess() {
 			servers = append(servers, e)
 		}
 	}

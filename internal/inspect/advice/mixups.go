@@ -8,8 +8,9 @@ var (
 	// StopFormer takes the server with the older generation, and its successor. A clone can have either generation.
 	StopFormer = change("unless one of them belongs to a clone, shut down %v permanently, because %v has replaced it; " +
 		"for a clone, such as staging" + thenSee("Make a clone a separate deployment"))
-	// EmptyCopy takes the server that has loaded another node's data, and [SeparateCopy].
-	EmptyCopy = change("if they share a data directory or volume, restart %v in a new, empty one that no other server uses" +
+	// EmptyCopy takes the server that has loaded another node's data, and [SeparateCopy] or [StopFormer].
+	EmptyCopy = change("if they share a data directory or volume, move any other programs' data elsewhere, " +
+		"and restart %v in a new, empty directory that no other server uses" +
 		see("Give each server its own directory") + "; otherwise, %v")
 	SeparateDirectories = change("move them to separate directories before any of them restarts" + see("Give each server its own directory"))
 

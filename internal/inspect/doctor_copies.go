@@ -63,6 +63,8 @@ func (t twins) remedy() advice.Do {
 	return advice.SeparateCopy
 }
 
+func (e endpoint) isAt(addr string) bool { return e.addr == addr || slices.Contains(e.aliases, addr) }
+
 // isAtOtherNode reports whether the server's own list assigns one of its addresses to another node.
 func (e endpoint) isAtOtherNode() bool {
 	return slices.ContainsFunc(membersOf(e.Conf), func(m members.Member) bool {
@@ -76,6 +78,17 @@ func (e endpoint) isIndependent() bool {
 	hasReplicas := e.Replicas > 0 || e.info.Number("connected_slaves") > 0
 	isInGroup := access.Indirect(e.addr) || e.info["cluster_enabled"] == "1"
 	return e.info["role"] == "master" && !hasReplicas && !isInGroup
+}
+
+// referToCopies puts the advice for a copy ahead of that for a wrong address. A server that has loaded another
+// node's data looks like that node, although its address is right.
+func (found findings) referToCopies(copies []twins) {
+	for i, f := range found {
+		isTwin := slices.ContainsFunc(copies, func(t twins) bool { return t[0].isAt(f.Node) || t[1].isAt(f.Node) })
+		if isTwin && f.Do == advice.RestoreAddress.String() {
+			found[i].Do = "first follow the advice about this server's copy below; if this problem remains, " + f.Do
+		}
+	}
 }
 
 // checkCopies reports the result of [Deployment.findCopies].

@@ -189,6 +189,9 @@ func TestCopyWithReplicasIsNotEmptied(t *testing.T) {
 func (n *network) emptyNamedCopies(given string) {
 	toEmpty := regexp.MustCompile(`share a data directory.* restart (\w):6379`)
 	for _, f := range problemsOf(n.T, n.open(given)) {
+		if f.Do == advice.RestoreAddress.String() {
+			n.Errorf("doctor blames only the address %s, which is right", f.Node)
+		}
 		if named := toEmpty.FindStringSubmatch(f.Do); named != nil {
 			n.hosts[named[1][0]].Restart(true)
 		}

@@ -72,6 +72,12 @@ func TestTooOldServersAreRefused(t *testing.T) {
 			w.expect(o, o.code, "4.0.14", "6.2")
 		}
 		w.expect(w.run("status"), exitPass, "3 of 3")
+
+		began := time.Now()
+		w.run("lock", "-a", "d", "--wait", "1m", "k")
+		if time.Since(began) >= time.Minute {
+			w.Error("lock has waited for a server that can never grant it")
+		}
 	})
 }
 

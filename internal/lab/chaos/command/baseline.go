@@ -13,7 +13,8 @@ import (
 // This file repeats a command without faults, for a verdict that depends on what it prints then. An audit
 // begins with such a run, so only a single run ever needs this.
 
-// longestBaseline limits the run without faults. It is the default timeout of go test.
+// longestBaseline limits the run without faults, unless the command is known to need longer. It is
+// the default timeout of go test.
 const longestBaseline = 10 * time.Minute
 
 // needsBaseline reports whether only a run without faults can tell if the errors of CheckHeld are intended.
@@ -26,10 +27,15 @@ func (e *evidence) needsBaseline() bool {
 func (c *run) runBaseline(ctx context.Context) *Tested {
 	c.Hint("CheckHeld reported unlocked access; running the command again, to see whether that also happens without faults")
 
+	var finishedIn time.Duration
+	if !c.result.Terminated {
+		finishedIn = c.exited.Sub(c.Start)
+	}
+
 	cfg := c.requested
 	cfg.Preset, _ = chaos.Find("no-faults") // always exists
 	cfg.Faults, cfg.Keys = nil, nil
-	cfg.Duration = min(cmp.Or(cfg.Duration, longestBaseline), longestBaseline)
+	cfg.Duration = baselineDuration(cfg.Duration, finishedIn)
 	cfg.Dir = filepath.Join(cfg.Dir, cfg.Preset.Name)
 	cfg.Notify = func(chaos.Event) {}
 
@@ -53,4 +59,11 @@ func (c *run) runBaseline(ctx context.Context) *Tested {
 		return nil
 	}
 	return r.Tested
+}
+
+// baselineDuration returns the limit for the run without faults. requested is the --duration, if any. finishedIn
+// is how long the command took under faults, or 0 if it had to be terminated.
+func baselineDuration(requested, finishedIn time.Duration) time.Duration {
+	limit := max(longestBaseline, 2*finishedIn)
+	return min(cmp.Or(requested, limit), limit)
 }

@@ -65,10 +65,8 @@ func fromMatch(line chaos.Line, match string) chaos.Line {
 
 // beyond returns the first error of a kind that usual lacks, or nil.
 func (a accesses) beyond(usual accesses) *chaos.Line {
-	// A test with random keys provokes other kinds in every run, but no more errors. If faults slow it
-	// down, it provokes fewer, which must not hide an additional kind.
-	mayBeRandom := a.count == usual.count || a.count < usual.count && len(a.kinds) <= len(usual.kinds)
-	if mayBeRandom || len(usual.kinds) == keptAccesses {
+	// A test with random keys provokes other kinds in every run, but no more errors.
+	if a.count <= usual.count || len(usual.kinds) == keptAccesses {
 		return nil
 	}
 	for _, kind := range a.kinds {
@@ -101,10 +99,11 @@ func (t *Tested) hasExtraUnlocked() bool {
 	return t.digest.unlocked.count > usual
 }
 
-// unlockedText describes the errors of CheckHeld in the output. It returns "" unless there are more than
-// without faults.
+// unlockedText describes the errors of CheckHeld in the output. It returns "" unless there are more of them, or
+// more kinds, than without faults.
 func (t *Tested) unlockedText() string {
-	if !t.hasExtraUnlocked() {
+	hasMoreKinds := t.baseline != nil && len(t.digest.unlocked.kinds) > len(t.baseline.digest.unlocked.kinds)
+	if !t.hasExtraUnlocked() && !hasMoreKinds {
 		return ""
 	}
 	return fmt.Sprintf("CheckHeld reported access without holding the lock (%s), which is a bug unless a test provokes it.",

@@ -5,6 +5,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/redlock"
@@ -26,13 +27,17 @@ func TestLoggedUnlockedAccess(t *testing.T) {
 		"in a test that passes": {output: "=== RUN   TestA\n    a_test.go:1: " + bug + "--- PASS: TestA\n", want: history.Fail},
 		"beside a provoked one": {withoutFaults: unlocked("unit"), output: unlocked("unit") + bug, want: history.Fail},
 		"second in its line":    {withoutFaults: unlocked("unit"), output: strconv.Quote(unlocked("unit") + bug), want: history.Fail},
-		"fewer provoked ones":   {withoutFaults: strings.Repeat(unlocked("unit"), 5), output: unlocked("unit") + bug, want: history.Fail},
 
 		"a lost lease":            {output: `redlock: check held "k": lease lost`, want: history.Pass},
 		"a closed locker":         {output: `redlock: check held "k": the locker has been closed`, want: history.Pass},
 		"provoked":                {withoutFaults: bug, output: bug, want: history.Pass},
 		"provoked, random keys":   {withoutFaults: unlocked("ann"), output: unlocked("bob"), want: history.Pass},
 		"more often under faults": {withoutFaults: bug, output: bug + unlocked("orders/2f"), want: history.Pass, hasBlindSpot: true},
+		// An additional kind without additional errors can be a bug, or a random key that has no digit.
+		"fewer provoked ones": {withoutFaults: strings.Repeat(unlocked("unit"), 5), output: unlocked("unit") + bug,
+			want: history.Pass, hasBlindSpot: true},
+		"as many errors": {withoutFaults: strings.Repeat(unlocked("unit"), 2), output: unlocked("unit") + bug,
+			want: history.Pass, hasBlindSpot: true},
 		"a UUID with a group of letters": {withoutFaults: bug, output: bug + unlocked("orders/1b4e28ba-face-41d2-883f-0016d3cca427"),
 			want: history.Pass, hasBlindSpot: true},
 	} {
@@ -56,5 +61,19 @@ func TestUnlockedAccessesAreBounded(t *testing.T) {
 	}
 	if got := digestOf(output.String()).unlocked; got.count != 2*keptAccesses || len(got.kinds) != keptAccesses {
 		t.Errorf("got %d errors of %d kinds", got.count, len(got.kinds))
+	}
+}
+
+// A long command that ends by itself gets the time to do so without faults, or its errors could never fail a run.
+func TestBaselineDuration(t *testing.T) {
+	for _, c := range []struct{ requested, finishedIn, want time.Duration }{
+		{0, time.Second, longestBaseline},
+		{time.Minute, 0, time.Minute},
+		{time.Hour, 0, longestBaseline},
+		{0, time.Hour, 2 * time.Hour},
+	} {
+		if got := baselineDuration(c.requested, c.finishedIn); got != c.want {
+			t.Errorf("%+v: got %v", c, got)
+		}
 	}
 }

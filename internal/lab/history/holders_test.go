@@ -128,6 +128,10 @@ func TestFailedReleaseNeedsACause(t *testing.T) {
 			call: Release{Op: "Unlock", Error: "lost", Lost: true}, took: 7 * second},
 		{name: "Unlock finds the key forgotten", obstacles: []Obstacle{during(Forgetful, 0, 99*second, 99*second)},
 			call: Release{Op: "Unlock", Error: "lost", Lost: true}, hasCause: true},
+		{name: "Unlock right after Lock finds the key forgotten by one node", obstacles: []Obstacle{during(Forgetful, 1, 100*second, 101*second)},
+			call: Release{Op: "Unlock", Own: true, Acquired: 100 * second, Error: "lost", Lost: true}, took: ms, hasCause: true},
+		{name: "Unlock blames one node, although all had time to grant the key", obstacles: []Obstacle{during(Forgetful, 1, 100*second, 101*second)},
+			call: Release{Op: "Unlock", Own: true, Acquired: 99 * second, Error: "lost", Lost: true}, took: ms},
 		{name: "Elect leads again after resigning", obstacles: outage(200 * second), call: Release{Op: "Elect", Error: "lost", Lost: true}, took: 20 * second},
 	} {
 		call := c.call

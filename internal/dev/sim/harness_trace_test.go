@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"flag"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
 	"sync"
@@ -45,6 +46,48 @@ func TestReplay(t *testing.T) {
 			t.Errorf("%s: seed %d gave the histories %s and %s, and the next seed %s", kind.name, *seed, first, again, other)
 		}
 	}
+
+	t.Run("coroutine", testPreemptedCoroutine)
+}
+
+// The runtime may preempt either side of iter.Pull, which switches goroutines without the scheduler. That
+// side must resume before any other goroutine of the simulation runs.
+func testPreemptedCoroutine(t *testing.T) {
+	// There is only one core, so a goroutine outside the bubble can set a flag only after a preemption.
+	flags := make(chan *atomic.Bool, 1)
+	var outside sync.WaitGroup
+	outside.Go(func() {
+		for isSet := range flags {
+			isSet.Store(true)
+		}
+	})
+	defer outside.Wait()
+	defer close(flags)
+
+	spinUntilPreempted := func() {
+		var isSet atomic.Bool
+		flags <- &isSet
+		for !isSet.Load() {
+		}
+	}
+
+	replayed(t, *seed, func(t *testing.T) {
+		var hasOtherRun atomic.Bool
+		go hasOtherRun.Store(true)
+
+		next, stop := iter.Pull(func(yield func(struct{}) bool) {
+			spinUntilPreempted()
+			yield(struct{}{})
+		})
+		next()
+		spinUntilPreempted()
+		stop()
+		spinUntilPreempted()
+
+		if hasOtherRun.Load() {
+			t.Error("another goroutine ran after a preemption, so the history depends on real time")
+		}
+	})
 }
 
 // digest returns a hash of everything that a simulation's clients observed: times, owners, fencing

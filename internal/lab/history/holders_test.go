@@ -132,6 +132,11 @@ func TestFailedReleaseNeedsACause(t *testing.T) {
 			call: Release{Op: "Unlock", Own: true, Acquired: 100 * second, Error: "lost", Lost: true}, took: ms, hasCause: true},
 		{name: "Unlock blames one node, although all had time to grant the key", obstacles: []Obstacle{during(Forgetful, 1, 100*second, 101*second)},
 			call: Release{Op: "Unlock", Own: true, Acquired: 99 * second, Error: "lost", Lost: true}, took: ms},
+		{name: "Unlock right after Lock blames a node that was killed long before", obstacles: []Obstacle{during(Forgetful, 1, 50*second, 200*second)},
+			call: Release{Op: "Unlock", Own: true, Acquired: 100 * second, Error: "lost", Lost: true}, took: ms},
+		{name: "Unlock right after Lock finds the key forgotten by a node that was slow to stop",
+			obstacles: []Obstacle{{Kind: Forgetful, Node: 1, LastGrant: 100 * second, Span: Span{50 * second, 200 * second}}},
+			call:      Release{Op: "Unlock", Own: true, Acquired: 100 * second, Error: "lost", Lost: true}, took: ms, hasCause: true},
 		{name: "Elect leads again after resigning", obstacles: outage(200 * second), call: Release{Op: "Elect", Error: "lost", Lost: true}, took: 20 * second},
 	} {
 		call := c.call

@@ -17,6 +17,7 @@ func obstaclesOf(i testbed.Injection, f history.Fault, waits bool) (obstacles []
 		return nil
 	case i.Error != "" || changesList:
 		o.Kind = history.Forgetful
+		o.LastGrant = f.Recovered
 	case i.Fault.Kind == testbed.Slow:
 		o.Kind = history.Slow
 		o.RoundTrip, _ = time.ParseDuration(i.Fault.Value)
@@ -24,6 +25,10 @@ func obstaclesOf(i testbed.Injection, f history.Fault, waits bool) (obstacles []
 		o.Kind = history.Slow
 	case waits:
 		o.Kind = history.Forgetful
+		o.LastGrant = f.Recovered // A master may keep granting until it is replaced.
+		if i.Fault.Kind == testbed.Kill || i.Fault.Kind == testbed.Flush {
+			o.LastGrant = f.Active
+		}
 	}
 
 	if len(f.Nodes) == 0 {

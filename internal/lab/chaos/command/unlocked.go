@@ -40,8 +40,10 @@ type accessKind struct {
 }
 
 func (k accessKind) sameAs(other accessKind) bool {
-	return k.pattern == other.pattern && k.reason == other.reason
+	return k.pattern == other.pattern && k.sameReason(other)
 }
+
+func (k accessKind) sameReason(other accessKind) bool { return k.reason == other.reason }
 
 // add records the unlocked access that a line reports. A logger prints joined errors on one line.
 func (a *accesses) add(line chaos.Line) {
@@ -65,12 +67,18 @@ func fromMatch(line chaos.Line, match string) chaos.Line {
 
 // beyond returns the first error of a kind that usual lacks, or nil.
 func (a accesses) beyond(usual accesses) *chaos.Line {
-	// A test with random keys provokes other kinds in every run, but no more errors.
-	if a.count <= usual.count || len(usual.kinds) == keptAccesses {
+	if len(usual.kinds) == keptAccesses {
 		return nil
 	}
+
+	// A test with random keys provokes other kinds in every run, but no more errors, and for the same reasons.
+	matches := accessKind.sameAs
+	if a.count <= usual.count {
+		matches = accessKind.sameReason
+	}
+
 	for _, kind := range a.kinds {
-		if !slices.ContainsFunc(usual.kinds, kind.sameAs) {
+		if !slices.ContainsFunc(usual.kinds, func(other accessKind) bool { return matches(kind, other) }) {
 			return &kind.first
 		}
 	}

@@ -14,6 +14,7 @@ import (
 func TestLoggedUnlockedAccess(t *testing.T) {
 	unlocked := func(key string) string { return redlock.CheckHeld(t.Context(), key).Error() + "\n" }
 	bug := unlocked("orders/1")
+	afterUnlock := `redlock: check held "orders/1": the lease has already been unlocked` + "\n"
 	for name, c := range map[string]struct {
 		withoutFaults, output string
 		want                  history.Outcome
@@ -27,6 +28,10 @@ func TestLoggedUnlockedAccess(t *testing.T) {
 		"in a test that passes": {output: "=== RUN   TestA\n    a_test.go:1: " + bug + "--- PASS: TestA\n", want: history.Fail},
 		"beside a provoked one": {withoutFaults: unlocked("unit"), output: unlocked("unit") + bug, want: history.Fail},
 		"second in its line":    {withoutFaults: unlocked("unit"), output: strconv.Quote(unlocked("unit") + bug), want: history.Fail},
+
+		// Random keys cannot explain another reason.
+		"another reason, fewer errors":   {withoutFaults: strings.Repeat(unlocked("unit"), 5), output: unlocked("unit") + afterUnlock, want: history.Fail},
+		"another reason, as many errors": {withoutFaults: unlocked("unit"), output: afterUnlock, want: history.Fail},
 
 		"a lost lease":            {output: `redlock: check held "k": lease lost`, want: history.Pass},
 		"a closed locker":         {output: `redlock: check held "k": the locker has been closed`, want: history.Pass},

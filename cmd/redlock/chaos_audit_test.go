@@ -225,11 +225,26 @@ func TestChaosIgnoresUnfinishedBaseline(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	needRedisServer(t)
-	dir := writeFiles(t, map[string]string{"check.sh": `#!/bin/sh
+	for name, script := range map[string]string{
+		"only that run is terminated": `#!/bin/sh
 redlock run k -- sleep 1
 mkdir ran || exec sleep 300
 echo 'redlock: check held "provoked": the context has no lease'
-`})
-	r := startChaos(t, dir, "redlock chaos --nodes process:3 --duration 2s --fault slow:1:1ms@0s+1s -- ./check.sh")
-	r.wantExit(exitPass, "did not finish without faults")
+`,
+		"both are, but that run never locks": `#!/bin/sh
+trap 'exit 0' TERM
+if mkdir ran; then
+	echo 'redlock: check held "provoked": the context has no lease'
+	while redlock run k -- sleep 0.2; do :; done
+fi
+while sleep 0.1; do :; done
+`,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			dir := writeFiles(t, map[string]string{"check.sh": script})
+			r := startChaos(t, dir, "redlock chaos --nodes process:3 --duration 2s --fault slow:1:1ms@0s+1s -- ./check.sh")
+			r.wantExit(exitPass, "did not finish without faults")
+		})
+	}
 }

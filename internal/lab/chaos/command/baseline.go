@@ -51,7 +51,8 @@ func (c *run) runBaseline(ctx context.Context) *Tested {
 	case err != nil:
 		c.Hint("the run without faults did not work: %v", err)
 		return nil
-	case r.Tested.Terminated && !c.result.Terminated: // It may not have reached the test that provokes the error.
+	case r.Tested.Terminated && (!c.result.Terminated || r.Tested.FirstLock == 0):
+		// It may not have reached the test that provokes the error.
 		c.Hint("the command did not finish without faults; see %s", cfg.Dir)
 		return nil
 	case !r.Tested.Succeeded && !r.Tested.Terminated:

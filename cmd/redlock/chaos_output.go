@@ -125,8 +125,12 @@ func verdictText(run *chaos.Report, paint palette) (text string) {
 	}
 	for _, r := range v.Results {
 		text += fmt.Sprintf("  %s  %-60s %s\n", signs[r.Outcome], r.Promise, paint.faint(fmt.Sprintf("%10s", report.Grouped(r.Samples))))
-		for _, p := range r.Problems[:min(3, len(r.Problems))] {
+		shown := r.Problems[:min(3, len(r.Problems))]
+		for _, p := range shown {
 			text += entry("      ", plain, p.Text)
+		}
+		if more := r.Broken - len(shown); more > 0 {
+			text += entry("      ", plain, "and "+report.Grouped(more)+" more")
 		}
 	}
 

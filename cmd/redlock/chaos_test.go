@@ -61,13 +61,13 @@ func TestStory(t *testing.T) {
 	}
 }
 
-// A verdict fits on a terminal, with the first problems of each check.
+// A verdict fits on a terminal, with the first problems of each check and the number of the others.
 func TestVerdictText(t *testing.T) {
-	h := history.History{Nodes: 3, Searches: []history.Search{{Node: 1, Error: strings.Repeat("no answer ", 20)}}}
+	h := history.History{Nodes: 3, Searches: slices.Repeat([]history.Search{{Node: 1, Error: strings.Repeat("no answer ", 20)}}, 25)}
 	text := verdictText(&chaos.Report{Verdict: h.Check(), Conclusion: "4 of 4 checks failed."}, palette{})
 	fits(t, text)
 	if !regexp.MustCompile("  FAIL  no key was left on any node +0\n        node 1 could not be searched: no answer").MatchString(text) ||
-		!strings.Contains(text, "\nFAIL  4 of 4 checks") {
+		!strings.Contains(text, "\n        and 22 more\n") || !strings.Contains(text, "\nFAIL  4 of 4 checks") {
 		t.Errorf("got:\n%s", text)
 	}
 }

@@ -30,7 +30,7 @@ var (
 // accesses summarizes the unlocked access that CheckHeld has reported.
 type accesses struct {
 	count int
-	kinds []accessKind // the first keptAccesses
+	kinds []accessKind // the first keptAccesses, and the first of each reason
 }
 
 // accessKind stands for the errors that differ only in the IDs in their keys.
@@ -50,7 +50,8 @@ func (a *accesses) add(line chaos.Line) {
 	for _, found := range unlockedAccess.FindAllStringSubmatch(line.Text, -1) {
 		a.count++
 		kind := accessKind{pattern: keyID.ReplaceAllString(found[1], "*"), reason: found[2], first: fromMatch(line, found[0])}
-		if len(a.kinds) < keptAccesses && !slices.ContainsFunc(a.kinds, kind.sameAs) {
+		hasRoom := len(a.kinds) < keptAccesses || !slices.ContainsFunc(a.kinds, kind.sameReason)
+		if hasRoom && !slices.ContainsFunc(a.kinds, kind.sameAs) {
 			a.kinds = append(a.kinds, kind)
 		}
 	}
@@ -67,18 +68,19 @@ func fromMatch(line chaos.Line, match string) chaos.Line {
 
 // beyond returns the first error of a kind that usual lacks, or nil.
 func (a accesses) beyond(usual accesses) *chaos.Line {
-	if len(usual.kinds) == keptAccesses {
+	// Random keys cannot explain a new reason, so that is the surest sign of a bug.
+	for _, kind := range a.kinds {
+		if !slices.ContainsFunc(usual.kinds, kind.sameReason) {
+			return &kind.first
+		}
+	}
+
+	// A test with random keys provokes other kinds in every run, but no more errors.
+	if a.count <= usual.count || len(usual.kinds) >= keptAccesses {
 		return nil
 	}
-
-	// A test with random keys provokes other kinds in every run, but no more errors, and for the same reasons.
-	matches := accessKind.sameAs
-	if a.count <= usual.count {
-		matches = accessKind.sameReason
-	}
-
 	for _, kind := range a.kinds {
-		if !slices.ContainsFunc(usual.kinds, func(other accessKind) bool { return matches(kind, other) }) {
+		if !slices.ContainsFunc(usual.kinds, kind.sameAs) {
 			return &kind.first
 		}
 	}
@@ -91,6 +93,15 @@ func (t *Tested) unlockedUnderFaults() *chaos.Line {
 		return nil
 	}
 	return t.digest.unlocked.beyond(t.baseline.digest.unlocked)
+}
+
+// comparisonText explains a failure that [Tested.unlockedUnderFaults] has found.
+func (t *Tested) comparisonText() string {
+	text := "The output has an ErrUnlocked from CheckHeld that did not appear without faults."
+	if t.baseline.Terminated {
+		text += " That run was terminated, so it may not have reached the same code."
+	}
+	return text
 }
 
 // failedOnUnlockedAccess reports whether the command gave an error of CheckHeld as its reason for failing.

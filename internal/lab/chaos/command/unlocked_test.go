@@ -15,6 +15,11 @@ func TestLoggedUnlockedAccess(t *testing.T) {
 	unlocked := func(key string) string { return redlock.CheckHeld(t.Context(), key).Error() + "\n" }
 	bug := unlocked("orders/1")
 	afterUnlock := `redlock: check held "orders/1": the lease has already been unlocked` + "\n"
+	var manyKinds strings.Builder
+	for i := range keptAccesses {
+		manyKinds.WriteString(unlocked(strings.Repeat("k", i+1)))
+	}
+
 	for name, c := range map[string]struct {
 		withoutFaults, output string
 		want                  history.Outcome
@@ -32,6 +37,9 @@ func TestLoggedUnlockedAccess(t *testing.T) {
 		// Random keys cannot explain another reason.
 		"another reason, fewer errors":   {withoutFaults: strings.Repeat(unlocked("unit"), 5), output: unlocked("unit") + afterUnlock, want: history.Fail},
 		"another reason, as many errors": {withoutFaults: unlocked("unit"), output: afterUnlock, want: history.Fail},
+		"another reason, more errors":    {withoutFaults: unlocked("ann"), output: unlocked("bob") + afterUnlock, want: history.Fail},
+		"another reason, many kinds": {withoutFaults: manyKinds.String() + unlocked("ann"), output: manyKinds.String() + afterUnlock,
+			want: history.Fail},
 
 		"a lost lease":            {output: `redlock: check held "k": lease lost`, want: history.Pass},
 		"a closed locker":         {output: `redlock: check held "k": the locker has been closed`, want: history.Pass},
@@ -55,6 +63,18 @@ func TestLoggedUnlockedAccess(t *testing.T) {
 		quoted := fmt.Sprintf("%.200s", fmt.Sprint(e.Excerpt()))
 		if c.want == history.Fail && (e.Diagnosis != UnlockedAccess || !strings.Contains(quoted, "orders/1")) {
 			t.Errorf("%s: got the diagnosis %q and the excerpt %s", name, e.Diagnosis, quoted)
+		}
+	}
+}
+
+// A run without faults that was terminated proves less than one that finished.
+func TestFailureAdmitsATerminatedBaseline(t *testing.T) {
+	output := redlock.CheckHeld(t.Context(), "k").Error() + "\n"
+	for _, terminated := range []bool{false, true} {
+		baseline := &Tested{digest: digestOf(""), Terminated: terminated}
+		e := evidence{injected: 1, Tested: &Tested{FirstLock: 1, Faults: 1, digest: digestOf(output), baseline: baseline}}
+		if got := e.decide(); got != history.Fail || strings.Contains(e.Conclusion, "terminated") != terminated {
+			t.Errorf("terminated: %v; got %s: %s", terminated, got, e.Conclusion)
 		}
 	}
 }

@@ -3,6 +3,7 @@ package stock
 import (
 	"context"
 	"errors"
+	"log"
 	"os"
 	"sync"
 	"testing"
@@ -66,7 +67,7 @@ func repeat(t *testing.T, operation func() error) {
 		} else if time.Now().After(deadline) {
 			t.Error(err)
 		} else if errors.Is(err, redlock.ErrNoQuorum) {
-			t.Log(err) // shows the audit that a call gave up
+			log.Print(err) // shows the audit that a call gave up, even without -v
 		}
 	}
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"encoding/json"
+	"html"
 	"regexp"
 	"strings"
 	"testing"
@@ -186,20 +187,18 @@ func TestChaosAuditFindsBugs(t *testing.T) {
 	startChaos(t, r.Dir, line+"--skip stale-holder -- env BUG=forgets-unlock go test -vet=off").wantExit(exitUnknown, "forgotten Unlock")
 }
 
-// An error of CheckHeld that is only logged fails the audit, and also the command that the audit prints. One
-// that is logged without faults too fails neither.
+// An error of CheckHeld that is only logged fails the audit, and also the command that the audit prints.
 func TestChaosFindsLoggedUnlockedAccess(t *testing.T) {
 	t.Parallel()
 	dir := newService(t, map[string]string{"main.go": `package main
-import ("context"; "errors"; "log"; "os"; "time"; "github.com/quorumlock/quorumlock/redlock")
+import ("context"; "errors"; "log"; "time"; "github.com/quorumlock/quorumlock/redlock")
 func main() {
 	ctx := context.Background()
-	defer log.Print(redlock.CheckHeld(ctx, "provoked"))
 	locker, _ := redlock.DialEnv(redlock.Config{MaxWait: 2 * time.Second})
 	defer locker.Close()
 	for range 40 {
 		err := locker.Do(ctx, "orders", func(context.Context, *redlock.Lease) error { time.Sleep(50 * time.Millisecond); return nil })
-		if errors.Is(err, redlock.ErrNoQuorum) && os.Args[1] == "buggy" {
+		if errors.Is(err, redlock.ErrNoQuorum) {
 			log.Print(redlock.CheckHeld(ctx, "orders"))
 			return
 		}
@@ -207,44 +206,53 @@ func main() {
 }`})
 	buildService(t, dir)
 
-	r := startChaos(t, dir, "redlock chaos audit --nodes embedded:1 --json --skip stale-holder -- ./service buggy")
+	r := startChaos(t, dir, "redlock chaos audit --nodes embedded:1 --json --skip stale-holder -- ./service")
 	var result audit.Report
 	if err := json.Unmarshal([]byte(r.await(`{"verdict"`)), &result); err != nil || len(result.Answers) != len(audit.Questions) {
 		t.Fatalf("got %v for:\n%s", err, r.seen)
 	}
 	r.wantExit(exitFail, "failed under kill-majority.")
-	startChaos(t, dir, result.Answers[1].Command).wantExit(exitFail, "FAIL The service accessed its data without holding the lock.")
-
-	startChaos(t, dir, "redlock chaos kill-minority --nodes embedded:3 -- ./service correct").wantExit(exitPass, "running the command again")
-	startChaos(t, dir, "redlock chaos audit --nodes embedded:3 --skip kill-majority,stale-holder -- ./service correct").
-		wantExit(exitPass, "(no-faults) CheckHeld reported")
+	startChaos(t, dir, result.Answers[1].Command).wantExit(exitFail, "FAIL The service tried to access its data without holding the lock.")
 }
 
-// A run without faults that is terminated before it provokes an error does not show that faults caused that error.
-func TestChaosIgnoresUnfinishedBaseline(t *testing.T) {
-	testutil.Slow(t)
+// An error of CheckHeld needs no fault to fail a run. The manual's flag excuses it in and outside an audit, and
+// every command that repeats such a run keeps the flag.
+func TestChaosSkipsUnlockedAccess(t *testing.T) {
 	t.Parallel()
-	needRedisServer(t)
-	for name, script := range map[string]string{
-		"only that run is terminated": `#!/bin/sh
-redlock run k -- sleep 1
-mkdir ran || exec sleep 300
-echo 'redlock: check held "provoked": the context has no lease'
-`,
-		"both are, but that run never locks": `#!/bin/sh
-trap 'exit 0' TERM
-if mkdir ran; then
-	echo 'redlock: check held "provoked": the context has no lease'
-	while redlock run k -- sleep 0.2; do :; done
-fi
-while sleep 0.1; do :; done
-`,
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			dir := writeFiles(t, map[string]string{"check.sh": script})
-			r := startChaos(t, dir, "redlock chaos --nodes process:3 --duration 2s --fault slow:1:1ms@0s+1s -- ./check.sh")
-			r.wantExit(exitPass, "did not finish without faults")
-		})
+	const unlocked = `redlock: check held "<k>": the context has no lease`
+	skip := fromManual(t, "`ErrUnlocked` from .* pass `(--skip .*?)`")[0]
+	dir := writeFiles(t, map[string]string{"check.sh": "#!/bin/sh\necho >>runs\necho 'ERROR " + unlocked + "'\nredlock run k -- sleep 3\n"})
+	wantOnPage := func(page, text string) {
+		t.Helper()
+		if got := read(t, dir+"/latest/"+page); !strings.Contains(got, html.EscapeString(text)) || strings.Contains(got, "<k>") {
+			t.Errorf("got no %q, or an unescaped key, in %s:\n%s", text, page, got)
+		}
+	}
+
+	for _, preset := range []string{"kill-minority", "audit"} {
+		r := startChaos(t, dir, "redlock chaos "+preset+" --nodes embedded:3 -- ./check.sh")
+		r.wantExit(exitFail, "It printed: "+unlocked)
+		r.wantExit(exitFail, "pass "+skip)
+		wantOnPage("index.html", unlocked)
+		wantOnPage("index.html", "pass "+skip)
+	}
+	if runs := len(read(t, dir+"/runs")); runs != 2 {
+		t.Errorf("the command ran %d times, want once for the run and once for the audit", runs)
+	}
+
+	const ignored = "was ignored (--skip unlocked-access)"
+	r := startChaos(t, dir, "redlock chaos audit --nodes embedded:3 --json --skip kill-majority,isolated-holder,stale-holder "+skip+" -- ./check.sh")
+	var result audit.Report
+	if err := json.Unmarshal([]byte(r.await(`{"verdict"`)), &result); err != nil || !strings.Contains(result.Command, skip) {
+		t.Fatalf("got %v for:\n%s", err, r.seen)
+	}
+	r.wantExit(exitPass, ignored)
+	wantOnPage("index.html", ignored)
+	wantOnPage("kill-minority/index.html", ignored)
+
+	r = startChaos(t, dir, result.Answers[0].Command)
+	r.wantExit(exitPass, ignored)
+	if _, rerun, _ := strings.Cut(r.seen, "\nrerun"); !strings.Contains(rerun, skip) {
+		t.Errorf("got no %s in the line that repeats the run:\n%s", skip, r.seen)
 	}
 }

@@ -91,6 +91,9 @@ func TestChaosCommandVerdicts(t *testing.T) {
 	wantChaos(t, exitUnknown, "needs a command", "audit")
 	wantChaos(t, exitUnknown, "want kill-minority, ", "audit", "--skip", "flap", "--", "true")
 	wantChaos(t, exitUnknown, "--skip applies only", "--skip", "stale-holder", "--", "true")
+	wantChaos(t, exitUnknown, `cannot skip "forgotten-unlock"`, "--skip", "unlocked-access,forgotten-unlock", "--", "true")
+	wantChaos(t, exitUnknown, "--skip applies only to a command", "--skip", "unlocked-access")
+	wantChaos(t, exitUnknown, "never took a lock", "--skip", "unlocked-access", "--skip", "unlocked-access", "--", "true")
 	wantChaos(t, exitFail, "fails without faults, so the audit stopped", "audit", "--", "false")
 }
 

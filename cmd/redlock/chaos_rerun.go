@@ -2,11 +2,13 @@ package main
 
 import (
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/spf13/pflag"
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
+	"github.com/quorumlock/quorumlock/internal/lab/chaos/command"
 )
 
 // This file writes the command line that repeats a chaos run.
@@ -49,6 +51,8 @@ func (f *chaosFlags) repeatFlag(flag *pflag.Flag, preset string) (words []string
 	case "skip":
 		if preset == auditName {
 			values = f.skip
+		} else if slices.Contains(f.skip, command.UnlockedCheck) { // A single run accepts no other value.
+			values = []string{command.UnlockedCheck}
 		}
 	case "addr":
 		for _, addr := range f.reach.settings.Addrs {

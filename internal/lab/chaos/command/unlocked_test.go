@@ -5,100 +5,68 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
+// Any ErrUnlocked from CheckHeld fails a run and is quoted, unless the user skips the check.
 func TestLoggedUnlockedAccess(t *testing.T) {
-	unlocked := func(key string) string { return redlock.CheckHeld(t.Context(), key).Error() + "\n" }
-	bug := unlocked("orders/1")
-	afterUnlock := `redlock: check held "orders/1": the lease has already been unlocked` + "\n"
-	var manyKinds strings.Builder
-	for i := range keptAccesses {
-		manyKinds.WriteString(unlocked(strings.Repeat("k", i+1)))
-	}
+	const lost = `redlock: check held "k": lease lost` + "\n"
+	bug := redlock.CheckHeld(t.Context(), "orders/1").Error() + "\n"
 
 	for name, c := range map[string]struct {
-		withoutFaults, output string
-		want                  history.Outcome
-		hasBlindSpot          bool
+		evidence evidence
+		exitCode int
+		output   string
+		harmless bool
 	}{
-		"long before the end":   {output: bug + strings.Repeat("ok\n", 2*keptLines), want: history.Fail},
-		"wrapped, in JSON":      {output: fmt.Sprintf(`{"err":%q}`, "save: "+bug), want: history.Fail},
-		"quoted twice":          {output: strconv.Quote(strconv.Quote(bug)), want: history.Fail},
-		"as a log message":      {output: "ERROR " + bug, want: history.Fail},
-		"late in a line":        {output: strings.Repeat("x", 1000) + bug, want: history.Fail},
-		"in a test that passes": {output: "=== RUN   TestA\n    a_test.go:1: " + bug + "--- PASS: TestA\n", want: history.Fail},
-		"beside a provoked one": {withoutFaults: unlocked("unit"), output: unlocked("unit") + bug, want: history.Fail},
-		"second in its line":    {withoutFaults: unlocked("unit"), output: strconv.Quote(unlocked("unit") + bug), want: history.Fail},
+		"long before the end":   {output: bug + strings.Repeat("ok\n", 2*keptLines)},
+		"wrapped, in JSON":      {output: fmt.Sprintf(`{"err":%q}`, "save: "+bug)},
+		"quoted twice":          {output: strconv.Quote(strconv.Quote(bug))},
+		"as a log message":      {output: "ERROR " + bug},
+		"late in a line":        {output: strings.Repeat("x", 1000) + bug},
+		"second in its line":    {output: strconv.Quote(strings.Repeat(lost, 10) + bug)},
+		"in a test that passes": {output: "=== RUN   TestA\n    a_test.go:1: " + bug + "--- PASS: TestA\n"},
+		"after Unlock":          {output: `redlock: check held "orders/1": the lease has already been unlocked`},
+		"under another key":     {output: `redlock: check held "orders/1": the context has a lease only on "k"`},
+		"a control character":   {output: "redlock: check held \"orders/1\a\": the context has no lease"},
 
-		// Random keys cannot explain another reason.
-		"another reason, fewer errors":   {withoutFaults: strings.Repeat(unlocked("unit"), 5), output: unlocked("unit") + afterUnlock, want: history.Fail},
-		"another reason, as many errors": {withoutFaults: unlocked("unit"), output: afterUnlock, want: history.Fail},
-		"another reason, more errors":    {withoutFaults: unlocked("ann"), output: unlocked("bob") + afterUnlock, want: history.Fail},
-		"another reason, many kinds": {withoutFaults: manyKinds.String() + unlocked("ann"), output: manyKinds.String() + afterUnlock,
-			want: history.Fail},
+		"without faults":         {evidence: evidence{unplanned: true}, output: bug},
+		"before an interrupt":    {evidence: evidence{interrupted: true}, output: bug},
+		"beside another failure": {exitCode: 1, output: bug + strings.Repeat("sold twice\n", LastLines)},
 
-		"a lost lease":            {output: `redlock: check held "k": lease lost`, want: history.Pass},
-		"a closed locker":         {output: `redlock: check held "k": the locker has been closed`, want: history.Pass},
-		"provoked":                {withoutFaults: bug, output: bug, want: history.Pass},
-		"provoked, random keys":   {withoutFaults: unlocked("ann"), output: unlocked("bob"), want: history.Pass},
-		"more often under faults": {withoutFaults: bug, output: bug + unlocked("orders/2f"), want: history.Pass, hasBlindSpot: true},
-		// An additional kind without additional errors can be a bug, or a random key that has no digit.
-		"fewer provoked ones": {withoutFaults: strings.Repeat(unlocked("unit"), 5), output: unlocked("unit") + bug,
-			want: history.Pass, hasBlindSpot: true},
-		"as many errors": {withoutFaults: strings.Repeat(unlocked("unit"), 2), output: unlocked("unit") + bug,
-			want: history.Pass, hasBlindSpot: true},
-		"a UUID with a group of letters": {withoutFaults: bug, output: bug + unlocked("orders/1b4e28ba-face-41d2-883f-0016d3cca427"),
-			want: history.Pass, hasBlindSpot: true},
+		"a lost lease":      {output: lost, harmless: true},
+		"a closed locker":   {output: `redlock: check held "k": the locker has been closed`, harmless: true},
+		"a repeated Unlock": {output: "redlock: unlock: lease unlocked", harmless: true},
 	} {
-		baseline := &Tested{digest: digestOf(c.withoutFaults)}
-		e := evidence{injected: 1, Tested: &Tested{FirstLock: 1, Faults: 1, digest: digestOf(c.output), baseline: baseline}}
-		if got := e.decide(); got != c.want || (len(e.BlindSpots) > 0) != c.hasBlindSpot {
-			t.Errorf("%s: got %s, want %s: %s", name, got, c.want, e.Conclusion)
+		judge := func(output string, skips bool) (history.Outcome, *Tested) {
+			e := c.evidence
+			e.Tested = &Tested{FirstLock: 1, Faults: 1, ExitCode: c.exitCode, digest: digestOf(output), skipsUnlocked: skips,
+				baseline: &Tested{digest: digestOf(output)}}
+			return e.decide(), e.Tested
 		}
 
-		quoted := fmt.Sprintf("%.200s", fmt.Sprint(e.Excerpt()))
-		if c.want == history.Fail && (e.Diagnosis != UnlockedAccess || !strings.Contains(quoted, "orders/1")) {
-			t.Errorf("%s: got the diagnosis %q and the excerpt %s", name, e.Diagnosis, quoted)
+		usual, _ := judge("", false)
+		if got, result := judge(c.output, true); got != usual || result.Finding != "" || !strings.Contains(result.Conclusion, UnlockedCheck) {
+			t.Errorf("%s, skipped: got %s, want %s: %s", name, got, usual, result.Conclusion)
 		}
-	}
-}
 
-// A run without faults that was terminated proves less than one that finished.
-func TestFailureAdmitsATerminatedBaseline(t *testing.T) {
-	output := redlock.CheckHeld(t.Context(), "k").Error() + "\n"
-	for _, terminated := range []bool{false, true} {
-		baseline := &Tested{digest: digestOf(""), Terminated: terminated}
-		e := evidence{injected: 1, Tested: &Tested{FirstLock: 1, Faults: 1, digest: digestOf(output), baseline: baseline}}
-		if got := e.decide(); got != history.Fail || strings.Contains(e.Conclusion, "terminated") != terminated {
-			t.Errorf("terminated: %v; got %s: %s", terminated, got, e.Conclusion)
+		got, result := judge(c.output, false)
+		if c.harmless {
+			if got != history.Pass || strings.Contains(result.Conclusion, UnlockedCheck) {
+				t.Errorf("%s: got %s: %s", name, got, result.Conclusion)
+			}
+			continue
 		}
-	}
-}
 
-func TestUnlockedAccessesAreBounded(t *testing.T) {
-	var output strings.Builder
-	for i := range 2 * keptAccesses {
-		fmt.Fprintln(&output, redlock.CheckHeld(t.Context(), strings.Repeat("k", i+1)))
-	}
-	if got := digestOf(output.String()).unlocked; got.count != 2*keptAccesses || len(got.kinds) != keptAccesses {
-		t.Errorf("got %d errors of %d kinds", got.count, len(got.kinds))
-	}
-}
-
-// A long command that ends by itself gets the time to do so without faults, or its errors could never fail a run.
-func TestBaselineDuration(t *testing.T) {
-	for _, c := range []struct{ requested, finishedIn, want time.Duration }{
-		{0, time.Second, longestBaseline},
-		{time.Minute, 0, time.Minute},
-		{time.Hour, 0, longestBaseline},
-		{0, time.Hour, 2 * time.Hour},
-	} {
-		if got := baselineDuration(c.requested, c.finishedIn); got != c.want {
-			t.Errorf("%+v: got %v", c, got)
+		isQuoted := strings.Contains(result.Conclusion, "orders/1") && !strings.Contains(result.Conclusion, "\a")
+		if got != history.Fail || result.Diagnosis != UnlockedAccess || !isQuoted || !strings.Contains(result.Conclusion, UnlockedCheck) {
+			t.Errorf("%s: got %s and the diagnosis %q: %s", name, got, result.Diagnosis, result.Conclusion)
+		}
+		excerpt := fmt.Sprintf("%.200s", fmt.Sprint(result.Excerpt()))
+		if !strings.Contains(excerpt, "orders/1") || c.exitCode != 0 && !strings.Contains(excerpt, "sold twice") {
+			t.Errorf("%s: got the excerpt %s", name, excerpt)
 		}
 	}
 }

@@ -3,11 +3,14 @@ package members
 import (
 	"context"
 	"crypto/tls"
+	"io"
+	"log"
 	"net"
 	"net/http"
 	"net/http/httptest"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -53,5 +56,80 @@ func TestOneHandshakePerServer(t *testing.T) {
 		if got := handshakes.Load(); got != want {
 			t.Errorf("%s: got %d handshakes, want %d", first, got, want)
 		}
+	}
+}
+
+// A router that chooses by SNI leads a node's first name to a server that hangs. The second name waits for the
+// longest queue of handshakes, even if each dial gives up sooner. It waits again once the first name has worked.
+func TestHungHandshakeDoesNotBlockAnotherName(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		route := new(access.Route)
+		// waited returns how long the second name waits during a dial with the given limit.
+		waited := func(limit time.Duration) (time.Duration, error) {
+			ctx, cancel := context.WithTimeout(access.WithRoute(t.Context(), route, limit), limit)
+			defer cancel()
+			race := &dialRace{began: time.Now()}
+			hung := &pendingDial{done: make(chan struct{})}
+			_ = race.awaitTurn(ctx, hung, "router")
+			err := race.awaitTurn(ctx, &pendingDial{earlier: []*pendingDial{hung}}, "router")
+			return time.Since(race.began), err
+		}
+		expect := func(limit, want time.Duration, wantErr error) {
+			t.Helper()
+			if got, err := waited(limit); got != want || err != wantErr {
+				t.Errorf("got %v after %v, want %v after %v", err, got, wantErr, want)
+			}
+		}
+
+		expect(time.Second, time.Second, context.DeadlineExceeded)
+		expect(time.Minute, access.LongestQueue-time.Second, nil)
+		expect(time.Second, 0, nil)
+
+		_, _ = dialInOrder(access.WithRoute(t.Context(), route, 0), []string{"first", "second"}, time.Second,
+			func(context.Context, string) (net.Conn, error) { return new(net.TCPConn), nil })
+		expect(time.Minute, access.LongestQueue, nil)
+	})
+}
+
+// Once that wait is over, no later dial starts another while the first name still hangs.
+func TestSecondNameBehindARouter(t *testing.T) {
+	const hung, working = "hung.example.com", "example.com"
+	hasBegun := make(chan struct{})
+	router := httptest.NewUnstartedServer(nil)
+	router.TLS = &tls.Config{GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		if hello.ServerName == hung {
+			hasBegun <- struct{}{}
+			<-t.Context().Done()
+		}
+		return nil, nil
+	}}
+	router.Config.ErrorLog = log.New(io.Discard, "", 0)
+	router.StartTLS()
+	t.Cleanup(router.Close)
+
+	ctx := access.WithRoute(t.Context(), new(access.Route), 0)
+	overdue := access.OvertakeAt(ctx, time.Now().Add(-access.LongestQueue))
+	giveUp := make(chan context.CancelFunc, 1)
+	conn, errs := dialInOrder(ctx, []string{hung, working}, 0, func(ctx context.Context, name string) (net.Conn, error) {
+		ctx, cancel := context.WithTimeout(ctx, time.Minute)
+		defer cancel()
+		if name == hung {
+			giveUp <- cancel
+		} else {
+			<-hasBegun
+			defer (<-giveUp)()
+		}
+
+		config := router.Client().Transport.(*http.Transport).TLSClientConfig.Clone()
+		config.ServerName = name
+		return access.Open(ctx, &redis.Options{TLSConfig: config}, "tcp", router.Listener.Addr().String(), 0)
+	})
+	if conn == nil {
+		t.Fatal(errs)
+	}
+	_ = conn.Close()
+
+	if got := access.OvertakeAt(ctx, time.Now()); !got.Equal(overdue) {
+		t.Errorf("the next dial would wait for %v", time.Until(got))
 	}
 }

@@ -239,3 +239,26 @@ func TestResubscribeAfterAFailover(t *testing.T) {
 		})
 	}
 }
+
+// The time for which a server loads its data is not a queue of handshakes.
+func TestResubscribeAfterLoading(t *testing.T) {
+	inPhases(t, 4, time.Second, func(t *testing.T, phase time.Duration) {
+		s := newOutageSite(t, 0, 100*time.Microsecond)
+		s.servers[0].SetLoading(true)
+		time.AfterFunc(10*time.Second+phase, func() { s.servers[0].SetLoading(false) })
+		expectWanted(t, testutil.Lock(t, s.process(), "k"), s.process(), 3*time.Second)
+	})
+}
+
+// Nor is the time for which a proxy holds a connection until the server has started.
+func TestResubscribeAfterARestartBehindAProxy(t *testing.T) {
+	inPhases(t, 6, time.Second, func(t *testing.T, phase time.Duration) {
+		s := newOutageSite(t, 0, 100*time.Microsecond)
+		lease := testutil.Lock(t, s.process(), "k")
+		lease.Wanted()
+		time.Sleep(time.Second + phase)
+
+		restartBehindProxy.run(s, redlock.DefaultTTL/2)
+		expectWanted(t, lease, s.process(), 6*time.Second) // The uptime may be a second too long.
+	})
+}

@@ -51,11 +51,12 @@ func (n *Node) answerInfo(c *server.Peer) {
 	if n.unsaved {
 		saves = "0"
 	}
+	uptime := time.Now().Unix() - n.since.Unix() // Like Redis, it counts the ticks of the clock's seconds.
 	// The fields that the library's scripts read come first, because Lua searches from the start.
 	fields := [][2]string{
 		{"role", "master"}, {"maxmemory", "0"}, {"maxmemory_policy", "noeviction"}, {"evicted_keys", strconv.Itoa(n.evicted)}, {"redis_version", "7.0.15"},
 		{"connected_slaves", "0"}, {"run_id", id}, {"master_replid", id}, {"master_replid2", strings.Repeat("0", 40)}, {"aof_enabled", saves},
-		{"tcp_port", "6379"}, {"redis_mode", "standalone"}, {"uptime_in_seconds", fmt.Sprint(int(time.Since(n.since).Seconds()))}, {"loading", "0"},
+		{"tcp_port", "6379"}, {"redis_mode", "standalone"}, {"uptime_in_seconds", fmt.Sprint(uptime)}, {"loading", "0"},
 	}
 	replace := func(name, value string) {
 		fields = slices.DeleteFunc(fields, func(f [2]string) bool { return f[0] == name })

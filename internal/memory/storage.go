@@ -90,6 +90,24 @@ func (n *Node) answerConfig(c *server.Peer, args []string) bool {
 	return true
 }
 
+// SetLoading sets whether the node is loading its data. Meanwhile it accepts connections, but rejects
+// most commands with LOADING.
+func (n *Node) SetLoading(loading bool) { n.loading.Store(loading) }
+
+// refuseIfLoading reports whether it rejected the command.
+func (n *Node) refuseIfLoading(c *server.Peer, cmd string) bool {
+	if !n.loading.Load() {
+		return false
+	}
+
+	switch cmd {
+	case "HELLO", "AUTH", "SELECT", "CLIENT", "SUBSCRIBE", "INFO":
+		return false
+	}
+	c.WriteError("LOADING Redis is loading the dataset in memory")
+	return true
+}
+
 // SetDiskFailing sets whether the node's last save failed. If it did, the node rejects writes and
 // PING with MISCONF, as Redis does by default (stop-writes-on-bgsave-error).
 func (n *Node) SetDiskFailing(failing bool) { n.failing.Store(failing) }

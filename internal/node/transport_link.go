@@ -34,10 +34,12 @@ type link struct {
 	credentials *credentialWatcher // nil unless the client has streaming credentials
 	usedAt      clock.Instant      // when the last batch began
 	wait        replyWait
+	upSince     time.Duration // the earliest monotonic time at which the server may have started; 0 if unknown
 
 	winner      atomic.Pointer[connection.Dialed] // a candidate that answered first, until the next dial takes it
 	dials       atomic.Int64                      // how many connections the link has asked for
 	dialedAt    atomic.Int64                      // monotonic time at which the dial of the open connection began
+	answeredAt  atomic.Int64                      // when it first answered a batch, if only with an error; 0 until then
 	routineDial atomic.Bool                       // the next connection is not counted in [Node.moves]
 	backToBack  atomic.Bool                       // the current batch closely follows the previous one
 }
@@ -109,11 +111,19 @@ func (l *link) dial(context.Context, string, string) (net.Conn, error) {
 		next = &opened
 	}
 	l.dialedAt.Store(int64(next.Began))
+	l.answeredAt.Store(0)
 	return next.Conn, nil
 }
 
 // age returns how long ago the dial of the open connection began.
 func (l *link) age() time.Duration { return clock.Now().Mono() - time.Duration(l.dialedAt.Load()) }
+
+// queued returns how long the open connection may have queued behind handshakes: from the later of its dial and
+// the server's start until its first answer, even if that was an error. Before the server's start, only a proxy
+// can have held it. After an error such as LOADING, it was waiting for something else.
+func (l *link) queued() time.Duration {
+	return time.Duration(l.answeredAt.Load()) - max(time.Duration(l.dialedAt.Load()), l.upSince)
+}
 
 const (
 	// idleTime is how long a connection must be idle before we suspect that a gateway has dropped it.
@@ -150,6 +160,10 @@ func (l *link) beginBatch(now clock.Instant) {
 // connection may be opened. outage is the batch's result.
 func (l *link) endTry(outage *nodeerr.Error) {
 	c := l.node.connector
+	hasAnswered := l.wait.answered || (outage != nil && nodeerr.IsServerError(outage))
+	if hasAnswered && l.answeredAt.Load() == 0 {
+		l.answeredAt.Store(int64(clock.Now().Mono()))
+	}
 	if l.wait.answered {
 		l.node.excusedUntil.Store(nil)
 	}
@@ -158,11 +172,10 @@ func (l *link) endTry(outage *nodeerr.Error) {
 	}
 	// A timely error also shows that any queue has ended. After a late one, the delay may have had the same cause.
 	if l.wait.answered && (outage == nil || !l.wait.late) {
-		c.RecordServed(time.Duration(l.dialedAt.Load()))
+		c.RecordServed(time.Duration(l.dialedAt.Load()), l.queued())
 	}
 
 	// Some failures match no case. The connector itself records those of its dials.
-	hasAnswered := l.wait.answered || (outage != nil && nodeerr.IsServerError(outage))
 	switch {
 	case outage != nil && outage.Code == nodeerr.Unconfirmed: // The server has answered, but its replicas have not.
 		c.Record(connection.Unconfirmed, 0)

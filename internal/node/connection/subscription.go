@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 )
 
@@ -19,15 +20,13 @@ import (
 //   - A random delay has passed, in proportion to how long that connection had to queue. Otherwise the fleet
 //     would stall the server again, just when its leases have the least time left.
 //
-// A process that has met no queue has no delay. Until it has resubscribed, its callers poll.
+// A process that has met no queue has no delay. But it cannot tell a queue from a dial that hangs for another
+// reason, such as a proxy that holds it until a running server is reachable again. Until it has resubscribed,
+// its callers poll, and have no place in a key's queue.
 
-const (
-	// staggerFactor is how much longer a fleet takes to open one subscription each than it took to
-	// reconnect. With 2, chance bursts made renewals overdue, and the candidates for those stalled the server.
-	staggerFactor = 4
-	// longestQueue bounds the delay after a hang. Leases are not guaranteed to survive a longer queue of handshakes.
-	longestQueue = 6 * time.Second
-)
+// staggerFactor is how much longer a fleet takes to open one subscription each than it took to
+// reconnect. With 2, chance bursts made renewals overdue, and the candidates for those stalled the server.
+const staggerFactor = 4
 
 // Purpose is what a subscription is for. A fleet opens them in this order.
 type Purpose int
@@ -56,23 +55,24 @@ func (g *subscriptionGate) stagger(now, took time.Duration, s situation, random 
 		return
 	}
 
-	period := staggerFactor * min(took-unqueued, longestQueue)
-	if now < g.turnAt(ReadersChannel) { // The fleet is still as large as the earlier queue has shown.
+	period := staggerFactor * min(took-unqueued, access.LongestQueue) // Anything longer was a hang.
+	if now < g.turnAt(ReadersChannel) {                               // The fleet is still as large as the earlier queue has shown.
 		period = max(period, g.period)
 	}
 	g.period = period
 	g.firstAt = now + time.Duration(random*float64(period))
 }
 
-// RecordServed records that the connection for requests has answered a batch. dialedAt is its [Dialed.Began].
-func (c *Connector) RecordServed(dialedAt time.Duration) {
+// RecordServed records that the connection for requests has answered a batch. dialedAt is its [Dialed.Began],
+// and queued is how long it may have queued behind handshakes.
+func (c *Connector) RecordServed(dialedAt, queued time.Duration) {
 	c.mu.Lock()
 	before := c.gate
 	c.mu.Unlock()
 
 	isNew := dialedAt != before.dialedAt
 	if isNew {
-		c.StaggerSubscriptions(dialedAt)
+		c.StaggerSubscriptions(queued)
 	} else if before.isServing { // Nearly every batch ends here.
 		return
 	}
@@ -84,12 +84,12 @@ func (c *Connector) RecordServed(dialedAt time.Duration) {
 	c.notifyLocked()
 }
 
-// StaggerSubscriptions delays subscriptions by how long a connection has had to queue. Its dial began at
-// the given monotonic time, and it has just answered or failed.
-func (c *Connector) StaggerSubscriptions(began time.Duration) {
+// StaggerSubscriptions delays subscriptions in proportion to how long a connection has had to queue. The delay
+// begins now.
+func (c *Connector) StaggerSubscriptions(queued time.Duration) {
 	now := clock.Now()
 	s := c.situation(now)
-	took := min(now.Mono()-began, c.route.SinceFailover()) // Waiting for a new master is not queuing at it.
+	took := min(queued, c.route.SinceFailover()) // Waiting for a new master is not queuing at it.
 
 	c.mu.Lock()
 	defer c.mu.Unlock()

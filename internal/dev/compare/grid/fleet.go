@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/alicebob/miniredis/v2/server"
@@ -44,7 +45,7 @@ func fleetCells() (all []cell) {
 		[]event{
 			{name: "stall for 4s", run: func(s *scene) { time.Sleep(s.cpus[s.servers[0]].Queue(4 * time.Second)) }},
 			{name: "replicas stall for 2s", run: (*scene).stallReplicas, fits: hasReplicas},
-		})
+		}, restarts)
 	for _, f := range []fleet{{1000, false}, {1500, false}, {1000, true}, {1500, true}} {
 		holders := operation{name: f.String(), play: func(s *scene) { s.playFleet(f) }}
 		for _, event := range chosen {
@@ -56,6 +57,35 @@ func fleetCells() (all []cell) {
 		}
 	}
 	return all
+}
+
+// restarts are events in which a server's first useful reply is late, although it has no queue of handshakes.
+var restarts = []event{
+	{name: "restart behind a proxy for 3s", run: func(s *scene) {
+		s.proxyHolds.Store(true)
+		s.resetConnections()
+		time.Sleep(3 * time.Second)
+		s.restartDurably()
+		s.proxyHolds.Store(false)
+	}},
+	{name: "restart that loads for 4s", run: func(s *scene) {
+		s.servers[0].SetLoading(true)
+		s.restartDurably()
+		time.Sleep(4 * time.Second)
+		s.servers[0].SetLoading(false)
+	}},
+}
+
+// restartDurably restarts the only server. It has the mark of redlock init --durable, and so needs no restart wait.
+func (s *scene) restartDurably() {
+	const metaKey, durableField = "quorumlock:meta", 5
+	meta, err := s.servers[0].Get(metaKey)
+	s.must(err)
+
+	fields := strings.Fields(meta)
+	fields[durableField] = "1"
+	s.must(s.servers[0].Set(metaKey, strings.Join(fields, " ")))
+	s.servers[0].Restart(false)
 }
 
 // tunnelCells show what a single process pays for sparing the server its handshakes. Its Dialer does not
@@ -131,6 +161,10 @@ func (s *scene) chargeForCommands() {
 // withHandshake adds a handshake to each dial. The server performs it even if the client gives up.
 func (s *scene) withHandshake(dial memory.Dialer) memory.Dialer {
 	return func(ctx context.Context, network, addr string) (net.Conn, error) {
+		for s.proxyHolds.Load() && ctx.Err() == nil {
+			sleep(ctx, 100*ms)
+		}
+
 		cpu := s.cpus[s.masters()[0]]
 		c, err := dial(ctx, network, addr)
 		if err != nil {

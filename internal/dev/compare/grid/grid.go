@@ -31,7 +31,7 @@ const rotation = 5
 func cells(full bool) []cell {
 	return slices.Concat(
 		combine(setups, operations, full), combine(portedSetups, portedOperations, full),
-		workloadCells(), busyCells(), overlapCells(), fleetCells(), tunnelCells(), guessCells())
+		workloadCells(), busyCells(), overlapCells(), fleetCells(), turnCells(), tunnelCells(), guessCells())
 }
 
 // combine returns the cells in which the given setups and operations meet each event and timing.

@@ -39,6 +39,7 @@ type scene struct {
 	deadBackend    atomic.Pointer[memory.Link] // if set, a slow dial that begins now leads there
 	handshakes     atomic.Int64
 	handshakesHang atomic.Bool // a handshake that begins now never ends
+	proxyHolds     atomic.Bool // a proxy keeps new connections waiting before their handshakes
 
 	client      Client          // the process under test
 	locker      *redlock.Locker // the same process; nil if the setup has an expiry

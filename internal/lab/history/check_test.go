@@ -135,6 +135,27 @@ func TestCheck(t *testing.T) {
 		{"a waiter while the key is held", func(h *History) {
 			h.Add(Attempt{Client: 4, Keys: []string{"a"}, Wait: true, Called: 61 * ms, Returned: 140 * ms, Error: "gave up"})
 		}, nil},
+		{"a waiter while a lease is detached and its ticket resumed", func(h *History) { h.Add(byTicket(390 * ms)) }, nil},
+		{"a waiter whose ticket has long expired", func(h *History) { h.Add(byTicket(330 * ms)) }, []string{"recovery"}},
+		{"a waiter behind two processes that stopped as they were granted the key", func(h *History) {
+			h.Add(gaveUp(false))
+			h.Stalls = []Stall{{Process: 1, Span: Span{330 * ms, 500 * ms}}, {Process: 2, Span: Span{360 * ms, 500 * ms}}}
+		}, nil},
+		{"a waiter long after such a process stopped", func(h *History) {
+			h.Add(gaveUp(false))
+			h.Stalls = []Stall{{Process: 1, Span: Span{330 * ms, 500 * ms}}}
+		}, []string{"recovery"}},
+		{"a waiter for a key that those processes do not use", func(h *History) {
+			h.Add(gaveUp(true))
+			h.Stalls = []Stall{{Process: 1, Span: Span{330 * ms, 500 * ms}}, {Process: 2, Span: Span{360 * ms, 500 * ms}}}
+		}, []string{"recovery"}},
+		{"a rival before the holder has recorded a loss of data", func(h *History) { loseEarly(h, 309*ms, Forgetful) }, nil},
+		{"a rival before the holder last saw its lease", func(h *History) { loseEarly(h, 311*ms, Forgetful) }, []string{"exclusion"}},
+		{"a rival of a holder whose nodes kept their data", func(h *History) { loseEarly(h, 309*ms, Silent) }, []string{"exclusion"}},
+		{"a rival of a holder that cannot be paused", func(h *History) {
+			loseEarly(h, 309*ms, Forgetful)
+			h.RealTime = false
+		}, []string{"exclusion"}},
 		{"a key that is left", func(h *History) { h.Searches[1].Keys = []string{"a"} }, []string{"leftovers"}},
 		{"a node that was not searched", func(h *History) { h.Searches = h.Searches[:2] }, []string{"leftovers"}},
 		{"a node that does not answer", func(h *History) { h.Searches[0].Error = "refused" }, []string{"leftovers"}},
@@ -145,6 +166,30 @@ func TestCheck(t *testing.T) {
 		c.harm(h)
 		wantBroken(t, c.name, h, c.want)
 	}
+}
+
+// byTicket returns a call that locks a key at 301 ms, and resumes its ticket at 400 ms.
+func byTicket(expires time.Duration) Attempt {
+	a := held(4, 1, 400*ms, 410*ms, "c")
+	a.Called = 300 * ms
+	a.Ticket = Span{301 * ms, expires}
+	return a
+}
+
+// gaveUp returns a call that waits from 300 to 400 ms.
+func gaveUp(own bool) Attempt {
+	return Attempt{Client: 4, Process: 4, Keys: []string{"c"}, Wait: true, Own: own, Called: 300 * ms, Returned: 400 * ms, Error: "gave up"}
+}
+
+// loseEarly adds a holder that records its loss at 320 ms, and a rival that acquires the key at 310 ms.
+func loseEarly(h *History, seen time.Duration, cause ObstacleKind) {
+	a := held(1, 1, 300*ms, 320*ms, "c")
+	a.Lost = true
+	a.Seen = seen
+	h.Add(a)
+	h.Add(held(2, 2, 310*ms, 330*ms, "c"))
+	h.Obstacles = []Obstacle{during(cause, 1, 305*ms, 400*ms)}
+	h.RealTime = true
 }
 
 // wantBroken checks that these checks fail, and no others.

@@ -24,11 +24,14 @@ func encodeAttempts(attempts []Attempt) []byte {
 		e.number(int64(a.Called))
 		e.number(int64(a.Returned))
 		e.text(a.Error)
+		e.number(int64(a.Ticket.From))
+		e.number(int64(a.Ticket.Until))
 		e.text(a.Owner)
 		e.number(int64(a.Fence))
 		e.number(int64(a.Trusted))
 		e.number(int64(a.Ended))
 		e.flag(a.Lost)
+		e.number(int64(a.Seen))
 		e.number(int64(a.TTL))
 	}
 	return e.data
@@ -52,11 +55,14 @@ func decodeAttempts(data []byte) []Attempt {
 		a.Called = time.Duration(d.number())
 		a.Returned = time.Duration(d.number())
 		a.Error = d.text()
+		a.Ticket.From = time.Duration(d.number())
+		a.Ticket.Until = time.Duration(d.number())
 		a.Owner = d.text()
 		a.Fence = uint64(d.number())
 		a.Trusted = time.Duration(d.number())
 		a.Ended = time.Duration(d.number())
 		a.Lost = d.flag()
+		a.Seen = time.Duration(d.number())
 		a.TTL = time.Duration(d.number())
 	}
 	return attempts

@@ -148,3 +148,26 @@ func TestFailedReleaseNeedsACause(t *testing.T) {
 		}
 	}
 }
+
+// A stall explains what it can have caused, and nothing that was already wrong when it began.
+func TestStallsAsCauses(t *testing.T) {
+	lost := []Attempt{{Process: 1, Keys: []string{"k"}, TTL: 10 * second, Returned: second, Trusted: 100 * second, Ended: 100 * second, Lost: true}}
+	slow := []Release{{Process: 1, Keys: []string{"k"}, TTL: 10 * second, Trusted: 107 * second, Called: 100 * second, Returned: 105 * second}}
+	for name, c := range map[string]struct {
+		h        *History
+		hasCause bool
+	}{
+		"a lease is lost after a short stall": {h: &History{Attempts: lost, Stalls: []Stall{{Span: Span{99 * second, 101 * second}}}}},
+		"a lease is lost after a sleep": {
+			h: &History{Attempts: lost, Stalls: []Stall{{Slept: time.Hour, Span: Span{99 * second, 101 * second}}}}, hasCause: true,
+		},
+		"a release stalls before it is overdue": {
+			h: &History{Releases: slow, Stalls: []Stall{{Span: Span{100200 * ms, 105 * second}}}}, hasCause: true,
+		},
+		"a release stalls when it is overdue": {h: &History{Releases: slow, Stalls: []Stall{{Span: Span{101 * second, 105 * second}}}}},
+	} {
+		if r := judgeHolders(c.h); (r.Broken == 0) != c.hasCause {
+			t.Errorf("%s: want a cause: %v; got %+v", name, c.hasCause, r)
+		}
+	}
+}

@@ -1,6 +1,7 @@
 package history
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -42,10 +43,11 @@ func NewMonitor(plain bool) *Monitor {
 }
 
 // Observe returns the violations that an attempt reveals, except those that closely follow one of the same kind.
-// A lease may be observed repeatedly before it ends, with Ended set to a time at which its client was still
-// using it. Each client's leases on a key must be observed in order.
+// A lease may be observed repeatedly before it ends, with Seen or Ended set to a time at which its client was
+// still using it. Each client's leases on a key must be observed in order.
 func (m *Monitor) Observe(a Attempt) (found []Problem) {
 	isReused := a.Spread && m.trackCallback(a)
+	a.Ended = cmp.Or(a.Seen, a.Ended) // Only Check can tell whether the lease lasted longer; see [History.proven].
 	if a.Held().isEmpty() {
 		return nil
 	}

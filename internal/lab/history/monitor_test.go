@@ -69,3 +69,15 @@ func TestMonitor(t *testing.T) {
 		}
 	}
 }
+
+// The monitor does not announce a failure that Check may yet explain.
+func TestMonitorCountsOnlyWhatWasSeen(t *testing.T) {
+	for seen, want := range map[time.Duration]int{309 * ms: 0, 311 * ms: 1} {
+		h := new(History)
+		loseEarly(h, seen, Forgetful)
+		m := NewMonitor(false)
+		if got := slices.Concat(m.Observe(h.Attempts[0]), m.Observe(h.Attempts[1])); len(got) != want {
+			t.Errorf("last seen at %v: got %v, want %d violations", seen, got, want)
+		}
+	}
+}

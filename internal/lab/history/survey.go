@@ -1,6 +1,9 @@
 package history
 
-import "time"
+import (
+	"slices"
+	"time"
+)
 
 // A survey is what the checks must know in advance, so that they can read the attempts in order and forget them.
 type survey struct {
@@ -10,29 +13,34 @@ type survey struct {
 	// suspectTokens are the fencing tokens that must be remembered to tell whether they occur twice.
 	suspectTokens map[uint64]bool
 
-	stalls  map[int][]Span // caches stallsOf
-	members Index[Member]
-	calms   []Span
+	stalls     map[int][]Span // caches stallsOf
+	members    Index[Member]
+	dataLosses Index[Obstacle]
+	calms      []Span
 }
 
 // keyUse summarizes the attempts for a key, or for a set of keys.
 type keyUse struct {
 	last        int           // the position of the last attempt in the history, from 1
 	limit       int           // how many clients may hold it at once, according to that attempt
-	longestWait time.Duration // counted from the process's last stall
+	own         bool          // no other client uses it, according to that attempt
+	longestWait time.Duration // counted from the process's last stall, or from a ticket's first lease
 }
 
 func (u *keyUse) add(other keyUse) {
 	if other.last > u.last {
 		u.last = other.last
 		u.limit = other.limit
+		u.own = other.own
 	}
 	u.longestWait = max(u.longestWait, other.longestWait)
 }
 
 // takeSurvey sets h.survey.
 func (h *History) takeSurvey() {
+	keepsData := func(o Obstacle) bool { return o.Kind != Forgetful }
 	h.survey = survey{
+		dataLosses:    NewIndex(slices.DeleteFunc(slices.Clone(h.Obstacles), keepsData), func(o Obstacle) Span { return o.Span }),
 		uses:          map[string]*keyUse{},
 		joined:        map[string]string{},
 		suspectTokens: map[uint64]bool{},
@@ -46,7 +54,10 @@ func (h *History) takeSurvey() {
 	for a := range h.All() {
 		position++
 		wait := h.waitOf(a)
-		entry(s.uses, a.Keys[0]).add(keyUse{last: position, limit: a.limit(), longestWait: wait.Until - wait.From})
+		if !a.Ticket.isEmpty() {
+			wait.From = min(wait.From, a.Ticket.From)
+		}
+		entry(s.uses, a.Keys[0]).add(keyUse{last: position, limit: a.limit(), own: a.Own, longestWait: wait.Until - wait.From})
 		s.join(a.Keys)
 		s.hasCallbacks = s.hasCallbacks || a.Spread
 

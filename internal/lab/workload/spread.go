@@ -38,9 +38,13 @@ func (c *Client) Spread(ctx context.Context, m Member) error {
 	member := history.Member{Client: c.Number, Process: c.Process, MaxKeys: m.MaxKeys, Crashes: m.Crashes}
 	member.From = c.Now()
 	m.Record(member)
+
+	// The membership must be over in the record before any key is given up, or that key would seem to lack an owner.
+	staying, stop := context.WithCancel(context.WithoutCancel(ctx))
 	leave := sync.OnceFunc(func() {
 		member.Until = c.Now()
 		m.Record(member)
+		stop()
 	})
 	defer leave()
 	defer context.AfterFunc(ctx, leave)()
@@ -70,7 +74,7 @@ func (c *Client) Spread(ctx context.Context, m Member) error {
 	if err != nil {
 		return err
 	}
-	return spreader.Run(ctx)
+	return spreader.Run(staying)
 }
 
 // linger keeps a Spread callback running for d. Only the loss of its lease ends the record sooner. If
@@ -83,6 +87,7 @@ func (h *Holding) linger(d time.Duration) {
 	if h.Attempt.Ended != 0 && !errors.Is(h.Lease.Err(), redlock.ErrLost) {
 		h.Attempt.Ended = max(h.Attempt.Ended, min(c.Now(), h.Attempt.Trusted))
 		h.Attempt.Lost = false
+		h.Attempt.Seen = 0
 	}
 }
 

@@ -181,6 +181,23 @@ func TestContainerExits(t *testing.T) {
 	}
 }
 
+// Erasing a node replaces its container, but not its log.
+func TestLogOutlivesItsContainer(t *testing.T) {
+	(&fakeEngine{log: "started\n"}).serve(t)
+	newBackend, err := (&Bed{dir: t.TempDir()}).prepareContainers(t.Context(), Spec{})
+	testutil.Must(t, err)
+	b, err := newBackend(1, setup{})
+	testutil.Must(t, err)
+
+	for range 3 {
+		testutil.Must(t, b.start(t.Context(), Forget))
+		b.(*container).wasReached = true
+	}
+	if got, err := (&Node{backend: b}).Log(t.Context()); got != strings.Repeat("started\n", 3) {
+		t.Errorf("got %q and %v, want the logs of three containers", got, err)
+	}
+}
+
 // On a rootless engine, only a container's root can use the user's files.
 func TestRootlessEngine(t *testing.T) {
 	if !Sentinel.RunsInDocker() {

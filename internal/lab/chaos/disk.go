@@ -55,7 +55,7 @@ func (r *Run) CheckDisk() error {
 	if unix.Statfs(r.Dir, &disk) != nil || disk.Blocks == 0 {
 		return nil // The run has no directory, or its file system does not report its size.
 	}
-	free := uint64(disk.Bavail) * uint64(disk.Bsize)
+	free := freeBytes(&disk)
 
 	const smallestReport = 512 << 10
 	if need := smallestReport + reportBytesPerAttempt*uint64(r.History.Len()); free < need {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -193,6 +194,31 @@ func TestNodeRowsNameTheStates(t *testing.T) {
 		}
 		if !slices.Equal(got, want) {
 			t.Errorf("%s: got %q, want %q", fault, got, want)
+		}
+	}
+}
+
+// Faults are timed by the run's clock, however far that has drifted from Go's.
+func TestRunHasOneClock(t *testing.T) {
+	for _, args := range [][]string{nil, {"command"}} {
+		r := NewRun(Config{
+			Args: args, Nodes: testbed.Spec{Kind: testbed.Embedded, Nodes: 1},
+			Faults: []testbed.Fault{mustParse("flush:1@0s")}, Notify: func(Event) {},
+		})
+		r.Shared -= time.Hour
+		testutil.Must(t, r.Open(t.Context()))
+		defer r.Bed.Close()
+		plan, err := r.Plan(time.Second)
+		testutil.Must(t, err)
+
+		now := r.Now
+		if args != nil { // This is how the command's locks are timed.
+			now = func() time.Duration { return time.Since(r.Start) }
+		}
+		before := now()
+		testutil.Must(t, r.Bed.Inject(t.Context(), plan, nil, func(i testbed.Injection) { r.Record(i, Victim{}) }))
+		if f, after := r.Injected()[0], now(); f.Begin < before || f.Ending > after {
+			t.Errorf("command %q: got %+v, want a fault between %v and %v", args, f, before, after)
 		}
 	}
 }

@@ -32,7 +32,7 @@ type Injection struct {
 	// These are when injecting began, the fault took effect, undoing began, and undoing ended. They are
 	// zero until that step has happened.
 	Started, Active, Stopping, Over time.Time
-	// These are set if the fault caused a failover while it lasted. No replica was promoted before
+	// These are set if the fault may have caused a failover while it lasted. No replica was promoted before
 	// Promoted. By Replaced, all servers except the old masters knew the new ones.
 	Promoted time.Time `json:"promoted,omitzero"`
 	Replaced time.Time `json:"replaced,omitzero"`
@@ -100,7 +100,8 @@ var ErrNoVictim = errors.New("no suitable process was found")
 // clients may be nil unless a fault hits a client, is paced, keeps a gap, or is a Nodes or PlannedFailover
 // fault. The plan must be in chronological order. The error joins those of the injections.
 func (b *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, notify func(Injection)) error {
-	run := &injector{bed: b, plan: plan, clients: clients, notify: notify, began: time.Now()}
+	run := &injector{bed: b, plan: plan, clients: clients, notify: notify}
+	began := run.now()
 	for range plan {
 		run.progress = append(run.progress, progress{over: make(chan struct{}), recovered: make(chan struct{})})
 	}
@@ -108,7 +109,7 @@ func (b *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, not
 	var all multierror.Group
 	for n := range plan {
 		// A long run plans thousands of injections, so each gets its goroutine only when it is due.
-		if !timing.Sleep(ctx, time.Until(run.began.Add(plan[n].From))) {
+		if !timing.Sleep(ctx, plan[n].From-run.now().Sub(began)) {
 			break
 		}
 		all.Go(func() error {
@@ -129,10 +130,16 @@ type injector struct {
 	plan     []Injection
 	progress []progress // one for each injection of the plan
 	clients  Clients
-	began    time.Time
 
 	mu     sync.Mutex // held while notify runs
 	notify func(Injection)
+}
+
+func (r *injector) now() time.Time {
+	if r.bed.Now == nil {
+		return time.Now()
+	}
+	return r.bed.Now()
 }
 
 // progress is what later injections need to know about an earlier one.
@@ -153,7 +160,7 @@ func (r *injector) play(ctx context.Context, number int) (err error) {
 		if err != nil {
 			i.Error = err.Error()
 		}
-		*step = time.Now()
+		*step = cmp.Or(*step, r.now()) // watchFailover may have set it.
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		r.notify(i)
@@ -179,7 +186,7 @@ func (r *injector) play(ctx context.Context, number int) (err error) {
 	if !i.Fault.instant() {
 		err = errors.Join(err, each(actions, undo))
 	}
-	r.progress[number].resumed = time.Now() // unless an outage outlasts it
+	r.progress[number].resumed = r.now() // unless an outage outlasts it
 
 	// The nodes must have recovered before the next fault, if there is one.
 	if late := r.settle(ctx, i); ctx.Err() == nil {
@@ -194,7 +201,7 @@ func (r *injector) awaitTurn(ctx context.Context, number int) bool {
 	for n, earlier := range r.plan[:number] {
 		if i.keepsGapAfter(earlier) {
 			<-r.progress[n].recovered
-			timing.Sleep(ctx, time.Until(r.progress[n].resumed.Add(i.From-earlier.Until)))
+			timing.Sleep(ctx, i.From-earlier.Until-r.now().Sub(r.progress[n].resumed))
 		}
 	}
 
@@ -263,9 +270,7 @@ func (r *injector) last(ctx context.Context, i *Injection, reached func(step *ti
 	defer cancel()
 
 	if shards := r.shards(*i); len(shards) > 0 && i.Fault.replacesMaster() {
-		var replaced bool
-		i.Promoted, replaced = watchFailover(lasting, shards)
-		if replaced {
+		if r.watchFailover(lasting, i, shards) {
 			reached(&i.Replaced)
 		} else if i.Fault.Kind == Failover && ctx.Err() == nil {
 			return fmt.Errorf("no new master was promoted within %v", length)
@@ -278,27 +283,28 @@ func (r *injector) last(ctx context.Context, i *Injection, reached func(step *ti
 	return nil
 }
 
-// watchFailover waits until all shards have a new master, or ctx is done. promoted is the last time at
-// which none had one, or zero if that is still the case.
-func watchFailover(ctx context.Context, shards []*shard) (promoted time.Time, replaced bool) {
-	promoted = time.Now()
-	for {
-		probed := time.Now()
-		if slices.ContainsFunc(shards, func(s *shard) bool { return s.promoted(ctx) }) {
-			break
-		}
-		promoted = probed
-		if !timing.Sleep(ctx, probeInterval) {
-			return time.Time{}, false
-		}
-	}
+// watchFailover sets i.Promoted, and reports whether all shards had a new master before ctx was done. It probes
+// once more after that, because a failover may have happened while this process was paused.
+func (r *injector) watchFailover(ctx context.Context, i *Injection, shards []*shard) (replaced bool) {
+	probing := context.WithoutCancel(ctx)
+	for i.Promoted = i.Active; ; timing.Sleep(ctx, probeInterval) {
+		isLast := ctx.Err() != nil
+		probed := r.now()
+		hasNoMaster := !slices.ContainsFunc(shards, func(s *shard) bool { return s.mayBePromoted(probing) })
 
-	for slices.ContainsFunc(shards, func(s *shard) bool { return !s.replaced(ctx) }) {
-		if !timing.Sleep(ctx, probeInterval) {
-			return promoted, false
+		switch {
+		case hasNoMaster && isLast:
+			i.Promoted = time.Time{}
+			i.Stopping = probed // The fault is not known to have had an effect after this.
+			return false
+		case hasNoMaster:
+			i.Promoted = probed
+		case !slices.ContainsFunc(shards, func(s *shard) bool { return !s.replaced(probing) }):
+			return true
+		case isLast:
+			return false
 		}
 	}
-	return promoted, true
 }
 
 // undo undoes an action. It tries twice, because nothing else will repair the node.

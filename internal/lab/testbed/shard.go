@@ -157,14 +157,14 @@ func (s *shard) killReplica(ctx context.Context) error {
 	})
 }
 
-// promoted reports whether any server other than the victim has become a master.
-func (s *shard) promoted(ctx context.Context) bool {
+// mayBePromoted reports whether any server other than the victim has become a master, or does not say.
+func (s *shard) mayBePromoted(ctx context.Context) bool {
 	return slices.ContainsFunc(present(s.servers), func(other *Server) bool {
 		if other == s.victim {
 			return false
 		}
-		role, _ := other.replication(ctx)
-		return role.master
+		role, err := other.replication(ctx)
+		return role.master || err != nil
 	})
 }
 

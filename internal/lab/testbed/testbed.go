@@ -113,6 +113,9 @@ func (s Spec) serverArgs(own setup) []string {
 
 // Bed is a set of Redis nodes. It is safe for concurrent use.
 type Bed struct {
+	// Now, if not nil, replaces time.Now for the times of injections. Set it before calling Inject.
+	Now func() time.Time
+
 	spec    Spec // zero for attached nodes
 	nodes   []*Node
 	urls    []string  // what clients dial, unless each node has an address of its own

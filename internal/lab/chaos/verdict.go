@@ -10,13 +10,13 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
-// Summary states the verdict, which faults ran, and the longest outage.
+// Summary states the verdict, which faults ran, the longest outage, and whether the machine stalled.
 func (r *Report) Summary() string {
 	injected, missed := r.faultsText()
 	if r.Verdict.Outcome == history.Fail { // Only other verdicts could be mistaken to cover those faults.
 		missed = ""
 	}
-	return r.Conclusion + injected + missed + r.outageText()
+	return r.Conclusion + injected + missed + r.outageText() + r.stallText()
 }
 
 // outageText returns "" unless there was an outage, or a fault on nodes that could have caused one.

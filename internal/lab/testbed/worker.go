@@ -110,11 +110,14 @@ func (w *Worker) Wait() error {
 	if w.late.Load() {
 		return fmt.Errorf("%s did not finish in time and was killed", w.Name)
 	}
-	if w.killed.Load() || w.cmd.ProcessState.Success() {
+	if w.killed.Load() || w.Succeeded() {
 		return nil
 	}
 	return fmt.Errorf("%s failed (%v): %s", w.Name, w.cmd.ProcessState, lastLine(w.stderr.String()))
 }
+
+// Succeeded reports whether the worker has completed its task. Call it after Wait.
+func (w *Worker) Succeeded() bool { return w.cmd.ProcessState.Success() }
 
 // Kill kills the worker and everything that it started.
 func (w *Worker) Kill() error { return w.terminate(&w.killed) }

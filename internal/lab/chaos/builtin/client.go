@@ -131,12 +131,12 @@ func (c *client) caller(ctx context.Context) *workload.Client {
 	return &workload.Client{
 		Number: c.number, Process: c.Process, Locker: c.locker, Semaphore: c.slots, Prefix: c.Prefix,
 		Random: c.random, Now: c.now, ProbeInterval: 10 * time.Millisecond,
-		Announce:      func(a history.Attempt) { _ = c.pipe.Send(message{Attempt: &a, InUse: c.now()}) },
+		Announce:      func(a history.Attempt) { _ = c.pipe.Send(message{Attempt: &a}) },
 		RecordRelease: func(r history.Release) { _ = c.pipe.Send(message{Release: &r}) },
 		Record: func(a history.Attempt) {
 			// A call that the end of the run canceled is informative only if it had waited for a long
-			// time.
-			if a.Error == "" || ctx.Err() == nil || a.Returned-a.Called > c.TTL {
+			// time, or had held the key.
+			if a.Error == "" || a.Ticket.From > 0 || ctx.Err() == nil || a.Returned-a.Called > c.TTL {
 				_ = c.pipe.Send(message{Attempt: &a})
 			}
 		},
@@ -181,7 +181,7 @@ func (c *client) share(ctx context.Context, call workload.Call, timeout, hold ti
 		if call.Strategy.Shared {
 			work = c.read
 		}
-		work(h.Attempt, func() { h.Hold(ctx, hold) })
+		work(h, func() { h.Hold(ctx, hold) })
 	}
 
 	if err := c.caller(ctx).Lock(waiting, call); errors.Is(err, workload.ErrTicketLeft) {

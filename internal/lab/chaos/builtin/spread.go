@@ -45,7 +45,7 @@ func (c *client) member() workload.Member {
 		List:   func(context.Context) ([]string, error) { return tenants(""), nil },
 		Serve: func(ctx context.Context, h *workload.Holding) error {
 			for ctx.Err() == nil && h.Lease.Err() == nil {
-				c.update(h.Attempt, func() { h.Keep(ctx, c.TTL/2) })
+				c.update(h, func() { h.Keep(ctx, c.TTL/2) })
 			}
 			return nil
 		},

@@ -6,10 +6,15 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/alicebob/miniredis/v2"
+	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/internal/lab/history"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/lab/workload"
+	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock/fencing"
 )
 
@@ -29,50 +34,77 @@ const fenced = " fenced"
 // counterOf returns the key of the counter that a lease protects.
 func counterOf(a history.Attempt) string { return fmt.Sprintf("%s/%d%s", a.Keys[0], a.Slot, fenced) }
 
+// dialStorage returns a client without timeouts or retries. A write that timed out during a pause could be
+// repeated or overtaken, and either would look like a lost update. The run detects a hung server instead.
+func dialStorage(addr string) *redis.Client {
+	return redis.NewClient(&redis.Options{Addr: addr, ReadTimeout: -1, WriteTimeout: -1, MaxRetries: -1})
+}
+
 // update reads a lease's counter, holds the lease, and writes the incremented value. Like most programs,
 // it does not check whether it still holds the lock.
-func (c *client) update(a history.Attempt, hold func()) {
-	value, err := c.count(a)
+func (c *client) update(h *workload.Holding, hold func()) {
+	value, err := c.count(h)
 	hold()
 	if err == nil {
-		_, _ = c.count(a, value+1)
+		_, _ = c.count(h, value+1)
 	}
 }
 
 // read reads the counter at the start and the end of a reader's lease. If the storage accepts both
 // reads, they must return the same value.
-func (c *client) read(a history.Attempt, hold func()) {
-	before, err := c.count(a)
+func (c *client) read(h *workload.Holding, hold func()) {
+	before, err := c.count(h)
 	hold()
 	if err != nil {
 		return
 	}
-	after, err := c.count(a)
+	after, err := c.count(h)
 	if err != nil {
 		return
 	}
-	c.note(a, "reads")
+	c.note(h, "reads")
 	if after != before {
-		c.note(a, "changed")
+		c.note(h, "changed")
 	}
 }
 
 // count reads or writes a lease's counter. The storage rejects stale and missing fencing tokens.
-func (c *client) count(a history.Attempt, write ...any) (int, error) {
+func (c *client) count(h *workload.Holding, write ...any) (value int, err error) {
+	a := h.Attempt
 	run := counter.Run
 	if a.Shared {
 		run = counter.Read
 	}
-	value, err := run(context.Background(), c.storage, a.Fence, []string{counterOf(a)}, write...).Int()
+	err = h.TrustDuring(func() (err error) {
+		value, err = run(context.Background(), c.storage, a.Fence, []string{counterOf(a)}, write...).Int()
+		return err
+	})
 	if errors.Is(err, fencing.ErrStale) {
-		c.note(a, "refused")
+		c.note(h, "refused")
 	}
 	return value, err
 }
 
 // note counts an event in the hash of a lease's counter.
-func (c *client) note(a history.Attempt, event string) {
-	c.storage.HIncrBy(context.Background(), counterOf(a), event, 1)
+func (c *client) note(h *workload.Holding, event string) {
+	key := counterOf(h.Attempt)
+	_ = h.TrustDuring(func() error { return c.storage.HIncrBy(context.Background(), key, event, 1).Err() })
+}
+
+// watchStorage returns an error if the storage hangs. It checks once more when ctx is done. Each check has several
+// tries, because a pause of this process spoils one.
+func watchStorage(ctx context.Context, addr string, timeout time.Duration) error {
+	storage := redis.NewClient(&redis.Options{Addr: addr, ReadTimeout: timeout, MaxRetries: -1})
+	defer storage.Close()
+
+	ask := func(ctx context.Context) error { return storage.DBSize(ctx).Err() }
+	for running := true; running; {
+		running = timing.Sleep(ctx, time.Second)
+		if err := testbed.Patiently(context.Background(), ask); err != nil {
+			return fmt.Errorf("the storage for the clients' counters stopped responding: %w", err)
+		}
+	}
+	return nil
 }
 
 // counters returns the final contents of the storage.

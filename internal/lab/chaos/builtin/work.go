@@ -16,7 +16,6 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/lab/workload"
 	"github.com/quorumlock/quorumlock/internal/memory"
-	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -44,17 +43,20 @@ type task struct {
 	Janitor bool `json:",omitempty"` // see chaos.Sweep
 }
 
-// message is what a worker sends. One field is set, apart from InUse.
+// message is what a worker sends. One field is set, apart from InUse and Alive.
 type message struct {
 	Step  string `json:",omitempty"` // a step in an operator's change
 	Ready bool   `json:",omitempty"` // ready to lock; from an operator, the change is complete
 	Left  bool   `json:",omitempty"` // some keys were left behind, and will expire
 	// Attempt is sent when a lease is acquired, when it is renewed, and when it has ended.
 	Attempt *history.Attempt `json:",omitempty"`
-	// InUse is a time at which the client was still using the lease of Attempt. Older revisions omit it.
+	// InUse is a time at which the client was still using the lease of Attempt. Only older revisions, whose
+	// attempts lack Seen, send it.
 	InUse   time.Duration    `json:",omitempty"`
 	Release *history.Release `json:",omitempty"`
 	Stall   *history.Stall   `json:",omitempty"`
+	// Alive is the time up to which the worker has reported its stalls. Older revisions omit it.
+	Alive time.Duration `json:",omitempty"`
 	// Member is sent when a client calls Spread, and again with its end time when the client leaves.
 	Member  *history.Member `json:",omitempty"`
 	Trouble string          `json:",omitempty"` // why a client cannot continue
@@ -98,7 +100,7 @@ func Work(pipe *testbed.Pipe) (err error) {
 	}()
 
 	w.slots = w.locker.Semaphore(w.Prefix+shared.Semaphore, workload.Slots)
-	w.storage = redis.NewClient(&redis.Options{Addr: w.Storage})
+	w.storage = dialStorage(w.Storage)
 	defer w.storage.Close()
 
 	return w.runClients(link)
@@ -108,12 +110,20 @@ func Work(pipe *testbed.Pipe) (err error) {
 func (w *worker) runClients(link *memory.Link) error {
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
-	err := w.locker.Do(ctx, w.Prefix+chaos.ProcessName(w.Process), func(context.Context, *redlock.Lease) error {
-		return w.pipe.Send(message{Ready: true}) // now the connections are open
-	})
-	if err != nil {
+	// A first lock opens the connections. It does not matter whether a pause or a fault then costs its lease.
+	err := w.locker.Do(ctx, w.Prefix+chaos.ProcessName(w.Process), func(context.Context, *redlock.Lease) error { return nil })
+	if redlock.NotStarted(err) {
 		return err
 	}
+	if err := w.pipe.Send(message{Ready: true}); err != nil {
+		return err
+	}
+
+	// The beats share the pipe with the clients' records, so a blocked pipe counts as a stall.
+	stopBeating := chaos.Beat(w.now, w.Process, func(at time.Duration, stall *history.Stall) {
+		_ = w.pipe.Send(message{Alive: at, Stall: stall})
+	})
+	defer stopBeating()
 
 	var clients sync.WaitGroup
 	for i, action := range w.Clients {
@@ -125,10 +135,10 @@ func (w *worker) runClients(link *memory.Link) error {
 			}
 		})
 	}
-	clients.Go(func() { watchStalls(ctx, w.now, w.Process, func(m message) { _ = w.pipe.Send(m) }) })
 
 	w.applyDelays(link)
 	stop()
+	_ = w.storage.Close() // Nothing else interrupts a request to a hung server.
 	clients.Wait()
 	return nil
 }
@@ -143,18 +153,6 @@ func (w *worker) applyDelays(link *memory.Link) {
 		}
 		link.SetFault(memory.Healthy)
 		link.Slow(delay/2, delay)
-	}
-}
-
-// watchStalls reports whenever this process has not run for more than 200 ms, until ctx is done. A
-// client treats a node whose replies it read too late as down for a while, so each stall is extended by
-// grace.
-func watchStalls(ctx context.Context, now func() time.Duration, process int, report func(message)) {
-	for last := now(); ctx.Err() == nil; last = now() {
-		timing.Sleep(ctx, 50*time.Millisecond)
-		if at := now(); at-last > 200*time.Millisecond {
-			report(message{Stall: &history.Stall{Process: process, Span: history.Span{From: last, Until: at + chaos.Grace}}})
-		}
 	}
 }
 

@@ -162,6 +162,8 @@ func (r *run) started(w *testbed.Worker) {
 // listen records a worker's messages until it exits. If a fault killed it, its leases and memberships
 // are recorded as lasting until then.
 func (r *run) listen(w *testbed.Worker, process int) {
+	var alive time.Duration
+	crashed := false
 	for {
 		var m message
 		if w.Receive(&m) != nil {
@@ -172,10 +174,18 @@ func (r *run) listen(w *testbed.Worker, process int) {
 		}
 		if m.Crash {
 			r.crash(w)
+			crashed = true
 		}
+		alive = max(alive, m.Alive)
 		r.take(m)
 	}
 	err := w.Wait()
+
+	// A process that was killed could not report its last stall, or the calls that were in progress. One that
+	// crashes on purpose must not excuse the others.
+	if alive > 0 && !w.Succeeded() && !crashed {
+		r.History.AddStall(history.Stall{Process: process, Span: history.Span{From: alive, Until: r.Now()}})
+	}
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -197,7 +207,8 @@ func (r *run) endRecordsOf(process int) {
 	}
 	for _, a := range r.holding {
 		if a.Process == process {
-			a.Ended = r.Now()
+			// It may have died at any time since its last report, so it cannot be said to have outlived its lease.
+			a.Ended = min(r.Now(), max(a.Trusted, a.Returned))
 			r.History.Add(a)
 			r.announceViolations(a, a.Ended)
 			delete(r.holding, leaseOf(a))
@@ -213,14 +224,14 @@ type lease struct {
 
 func leaseOf(a history.Attempt) lease { return lease{a.Client, a.Keys[0]} }
 
-// take records a message from a worker, or a stall of this process.
+// take records a message from a worker.
 func (r *run) take(m message) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	r.keysLeft = r.keysLeft || m.Left
 	if m.Stall != nil {
-		r.History.Stalls = append(r.History.Stalls, *m.Stall)
+		r.History.AddStall(*m.Stall)
 	}
 	if m.Release != nil {
 		r.History.AddRelease(*m.Release)

@@ -66,7 +66,7 @@ func TestShapes(t *testing.T) {
 		"orders/42": "orders/*", "user:42:cart": "user:*:cart", "worker7": "worker*", "host/10.0.0.1": "host/*",
 		"aaaabbbb-cccc-dddd-eeee-ffffaaaabbbb": "*", "leader": "leader", "jobs/sendInvoiceEmails": "jobs/sendInvoiceEmails", "feed": "feed",
 	} {
-		if got := shapeOf(key); got != want {
+		if got := ShapeOf(key); got != want {
 			t.Errorf("%s: got %s, want %s", key, got, want)
 		}
 	}

@@ -27,8 +27,8 @@ var (
 	stars = regexp.MustCompile(`\*([\` + joiners + `]?\*)+`)
 )
 
-// shapeOf replaces the words of a key that look like IDs with *.
-func shapeOf(key string) string {
+// ShapeOf replaces the words of a key that look like IDs with *.
+func ShapeOf(key string) string {
 	shape := words.ReplaceAllStringFunc(uuids.ReplaceAllString(key, "*"), func(word string) string {
 		if name := numbered.FindStringSubmatch(word); name != nil {
 			return name[1] + "*"
@@ -53,7 +53,7 @@ func looksRandom(word string) bool {
 	return mixedCase || capitals >= 20 || hexLetters.MatchString(word)
 }
 
-// A wildcard stands for the shapes that have the same beginning and end. It covers IDs that shapeOf
+// A wildcard stands for the shapes that have the same beginning and end. It covers IDs that ShapeOf
 // cannot recognize, such as user names.
 type wildcard struct {
 	prefix, suffix string

@@ -2,7 +2,10 @@ package command
 
 import (
 	"regexp"
+	"strconv"
 	"strings"
+
+	"github.com/quorumlock/quorumlock/internal/lab/tap"
 )
 
 // This file finds the library's messages that show what a run was able to observe. The patterns assume no
@@ -12,23 +15,24 @@ import (
 const messagePrefix = "redlock: "
 
 var (
-	// noQuorum matches the ErrNoQuorum of a call that wanted a lock.
-	noQuorum = regexp.MustCompile(`redlock: (lock|do|once|resume) .*no quorum`)
+	// noQuorum matches the ErrNoQuorum of a call that wanted a lock, after messagePrefix. It captures the key.
+	noQuorum = regexp.MustCompile(`^(?:lock|do|once|resume) (\\*".*?"): .*no quorum`)
 	// notReturned matches the warnings and errors that only quote such an error.
 	notReturned = regexp.MustCompile(`redlock: (still waiting|spread: |the end of a job)|lease lost`)
-	// detectsOverrun captures an attribute of the warning about a lost lease.
+	// detectsOverrun and loggedKey capture attributes of the warnings about a lost lease.
 	detectsOverrun = regexp.MustCompile(`detects_overrun\W+(true|false)`)
-	// supervisedLoss matches a lost lease of Spread, which times its functions, or of redlock run, which
-	// terminates its command.
-	supervisedLoss = regexp.MustCompile(`redlock: (spread: leases lost|.*the lease on .* was lost)`)
+	loggedKey      = regexp.MustCompile(`\bkey"?[=:] ?("(?:[^"\\]|\\.)*"|\S+)`)
+	// supervisedLoss matches a lost lease of redlock run, which terminates its command. It captures the key.
+	supervisedLoss = regexp.MustCompile(`redlock: .*the lease on (.*) was lost`)
 )
 
 // signs records which of the library's messages have reached the output.
 type signs struct {
-	noQuorum    int  // calls that returned ErrNoQuorum
-	warnings    bool // the library's warnings are not discarded
-	timedLoss   bool // a lease was lost during work whose overrun the library would report
-	untimedLoss bool // a lease was lost between Lock and Unlock
+	warnings    bool      // the library's warnings are not discarded
+	noQuorum    keyCounts // calls that returned ErrNoQuorum
+	timedLoss   keyCounts // leases that were lost during work whose overrun the library would report
+	untimedLoss keyCounts // leases that were lost between Lock and Unlock
+	spreadLoss  bool      // Spread, which times its functions, has lost leases
 }
 
 func (s *signs) add(text string) {
@@ -38,12 +42,86 @@ func (s *signs) add(text string) {
 
 	switch found := detectsOverrun.FindStringSubmatch(text); {
 	case found != nil && found[1] == "false":
-		s.untimedLoss = true
-	case found != nil || supervisedLoss.MatchString(text):
-		s.timedLoss = true
+		s.untimedLoss.add(keyIn(text, loggedKey))
+	case found != nil:
+		s.timedLoss.add(keyIn(text, loggedKey))
+	case supervisedLoss.MatchString(text):
+		s.timedLoss.add(keyIn(text, supervisedLoss))
+	case strings.Contains(text, "redlock: spread: leases lost"):
+		s.spreadLoss = true
 	case strings.Contains(text, "redlock: node is down"): // Every cut causes this warning.
 		s.warnings = true
-	case noQuorum.MatchString(text) && !notReturned.MatchString(text):
-		s.noQuorum++
+	case !notReturned.MatchString(text):
+		for message := range strings.SplitSeq(text, messagePrefix) { // A logger prints joined errors on one line.
+			if key := keyIn(message, noQuorum); key != "" {
+				s.noQuorum.add(key)
+			}
+		}
 	}
+}
+
+// keyIn returns the key that pattern captures in text, however often it has been quoted, or "" if there is none.
+func keyIn(text string, pattern *regexp.Regexp) string {
+	found := pattern.FindStringSubmatch(text)
+	if found == nil {
+		return ""
+	}
+
+	key := found[1]
+	for strings.HasPrefix(key, `\`) {
+		key, _ = strconv.Unquote(`"` + key + `"`) // "" if it is malformed
+	}
+	if unquoted, err := strconv.Unquote(key); err == nil {
+		return unquoted
+	}
+	return key
+}
+
+// keyCounts counts messages by the shapes of their keys; see [tap.ShapeOf]. The zero value is ready to use.
+type keyCounts map[string]int
+
+// keptShapes limits a keyCounts, because names that serve as IDs each have a shape of their own.
+const keptShapes = 5000
+
+func (c *keyCounts) add(key string) {
+	if *c == nil {
+		*c = keyCounts{}
+	}
+
+	// LockAll joins its keys with commas, but a single key may contain one too.
+	names := strings.Split(key, ",")
+	if len(names) > 1 {
+		names = append(names, key)
+	}
+	for _, name := range names {
+		if shape := tap.ShapeOf(name); len(*c) < keptShapes || (*c)[shape] > 0 {
+			(*c)[strings.Clone(shape)]++
+		}
+	}
+}
+
+// byKind returns the counts by the patterns of kinds. Those of messages without a key are under "".
+func (c keyCounts) byKind(kinds []KeyKind) map[string]int {
+	counts := map[string]int{}
+	for shape, n := range c {
+		if shape == "" {
+			counts[""] = n
+		} else if pattern := kindOf(shape, kinds); pattern != "" {
+			counts[pattern] += n
+		}
+	}
+	return counts
+}
+
+// kindOf returns the most specific pattern that matches a shape, or "".
+func kindOf(shape string, kinds []KeyKind) (best string) {
+	for _, k := range kinds {
+		if k.Pattern == shape {
+			return shape
+		}
+		if len(k.Pattern) > len(best) && tap.Match(k.Pattern, shape) {
+			best = k.Pattern
+		}
+	}
+	return best
 }

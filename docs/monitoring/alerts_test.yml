@@ -188,6 +188,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="RedlockListEmpty",job="emptied",severity="ticket"}', value: 1}
 
+  - name: A queue raises a ticket only once it has been deep for ten minutes, even in a process that has just started.
+    interval: 61s
+    input_series:
+      - {series: 'redlock_queue_depth{job="burst",instance="a"}', values: "_x5 150 0x20"}
+      - {series: 'redlock_queue_depth{job="nine-minutes",instance="a"}', values: "_x5 150x8 0x12"}
+      - {series: 'redlock_queue_depth{job="stuck",instance="a"}', values: "_x5 150x21"}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[15m])', eval_time: 15m}
+      - expr: group by (alertname, job) (count_over_time(ALERTS{alertstate="firing"}[17m]))
+        eval_time: 17m
+        exp_samples:
+          - {labels: '{alertname="RedlockQueueDeep",job="stuck"}', value: 1}
+
   - name: Waiting readers and writers are added together.
     interval: 61s
     input_series:

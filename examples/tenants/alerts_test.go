@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -20,11 +21,14 @@ import (
 	"github.com/quorumlock/quorumlock/redlock/otelredlock"
 )
 
+// stuckCalls is the number of calls that wait behind the holder that hangs.
+const stuckCalls = 179
+
 // runOther runs a service that either calls Elect or waits for locks without a deadline. The kind
-// "classes" does the latter, and reports key classes.
+// "classes" does the latter, and reports key classes. The kind "stuck" also has a holder that hangs.
 func runOther(kind, addr, ttl string) error {
 	var options []otelredlock.Option
-	if kind == "classes" {
+	if kind == "classes" || kind == "stuck" {
 		options = append(options, otelredlock.WithKeyClass(func(key string) string {
 			class, _, _ := strings.Cut(key, "/")
 			return class
@@ -48,6 +52,14 @@ func runOther(kind, addr, ttl string) error {
 			return nil
 		})
 		return http.ListenAndServe(addr, metrics)
+	}
+	if kind == "stuck" {
+		if _, err := locker.Lock(context.Background(), "billing/1"); err != nil {
+			return err
+		}
+		for range stuckCalls {
+			go locker.Lock(context.Background(), "billing/1")
+		}
 	}
 	for _, prefix := range []string{"orders/1/", "orders/2/", "invoices/1/"} {
 		go func() {
@@ -180,6 +192,57 @@ func TestDashboardShowsKeyClasses(t *testing.T) {
 				return slices.Equal(m.labelValues("redlock_key_class", query), want)
 			})
 		}
+	}
+}
+
+// Behind a holder that hangs, no call finishes. The dashboard ranks its class first all the same, from the
+// second scrape at the latest, and shows how many calls are waiting.
+func TestDashboardShowsAStuckLock(t *testing.T) {
+	c := newCluster(t, 2*time.Second, "prometheus")
+	addr := testutil.FreeAddr(t)
+	c.start(os.Args[0], "stuck", addr, c.ttl.String())
+	until(t, "the calls to wait", func() bool {
+		metrics, _ := call("GET", "http://"+addr+"/metrics", nil)
+		return regexp.MustCompile(fmt.Sprintf(`(?m)^redlock_queue_depth\{.*"billing".*\} %d$`, stuckCalls)).MatchString(metrics)
+	})
+	m := c.monitor(time.Second, map[string]string{"stuck": addr})
+
+	variables := strings.NewReplacer("$job", "stuck", "$instance", ".*")
+	waiting := variables.Replace(panelQuery(t, "Waiting calls by key class"))
+	var second string // the time of the second successful scrape
+	until(t, "two scrapes", func() bool {
+		second = m.secondScrape()
+		return second != ""
+	})
+
+	// The @ modifier makes the result independent of how late this test asks.
+	waiting = strings.ReplaceAll(waiting, "})", "} @ "+second+")")
+	first := fmt.Sprintf("topk(1, %s) == %d", waiting, stuckCalls)
+	if got := m.labelValues("redlock_key_class", first); !slices.Equal(got, []string{"billing"}) {
+		t.Errorf("%s: got the classes %v, want billing", first, got)
+	}
+}
+
+// secondScrape returns the Unix time of the second successful scrape, or "" if there has been none.
+func (m monitor) secondScrape() string {
+	body, _ := call("GET", "http://"+m.addr+"/api/v1/query?query="+url.QueryEscape("up[1h]"), nil)
+	scrapes := regexp.MustCompile(`\[([\d.]+),"1"\]`).FindAllStringSubmatch(body, 2)
+	if len(scrapes) < 2 {
+		return ""
+	}
+	return scrapes[1][1]
+}
+
+// A prefix may be binary, but Prometheus's exporter fails the whole scrape for a label that is not UTF-8.
+func TestMetricsWithABinaryPrefix(t *testing.T) {
+	observer, metrics, err := newMetrics()
+	must(t, err)
+	observer.Spread(t.Context(), redlock.Share{Prefix: "tenants\xff/"})
+
+	response := httptest.NewRecorder()
+	metrics.ServeHTTP(response, httptest.NewRequest("GET", "/metrics", nil))
+	if response.Code != http.StatusOK || !strings.Contains(response.Body.String(), "tenants\uFFFD/") {
+		t.Errorf("got the status %d and %q", response.Code, response.Body)
 	}
 }
 

@@ -51,6 +51,8 @@
 //   - redlock.prefix is the prefix passed to Spread. If a process calls Spread twice with the same
 //     prefix, the gauges may reflect either call.
 //
+// In all attributes and error messages, invalid UTF-8 is replaced with U+FFFD.
+//
 // The values of redlock.outcome depend on what is measured:
 //
 //   - A call: "locked", "held", "no_quorum", "expired" (see [redlock.ErrExpired]), "lost" (the ticket is

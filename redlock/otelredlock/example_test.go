@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"strings"
 	"time"
 
 	"github.com/alicebob/miniredis/v2"
@@ -43,4 +44,23 @@ func ExampleObserver() {
 	}
 	fmt.Println("spans:", len(spans.Ended()))
 	// Output: spans: 1
+}
+
+// Report the metrics of calls and leases separately for each kind of lock.
+func ExampleWithKeyClass() {
+	var cfg redlock.Config
+	cfg.Observer = otelredlock.Observer(otelredlock.WithKeyClass(func(key string) string {
+		for _, class := range []string{"orders", "invoices", "user"} { // your keys' prefixes
+			if strings.HasPrefix(key, class) {
+				return class
+			}
+		}
+		return ""
+	}))
+
+	locker, err := redlock.DialEnv(cfg)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer locker.Close()
 }

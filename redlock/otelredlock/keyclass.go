@@ -1,16 +1,14 @@
 package otelredlock
 
-import (
-	"strings"
-	"sync"
-)
+import "sync"
 
 // WithKeyClass adds the attribute redlock.key_class to the metrics of calls and leases, so that they
 // show which kinds of lock are contended. The function class maps a key to one of a few names, such as
 // "orders" for "orders/42". If it is nil or returns "", the attribute is omitted.
 //
 // Each class adds time series, so an [Observer] reports only the first 64 classes that it sees, and
-// reports all later ones as "other". Invalid UTF-8 in a class is replaced with U+FFFD.
+// reports all later ones as "other". Choose each class from a fixed list, because a part of the key may
+// be an ID.
 //
 // The function is called once at the start of each locking call, and its result also applies to the
 // lease. It must be safe for concurrent use, and must not block. For a multi-key lock, it receives the
@@ -41,8 +39,7 @@ func (c *keyClasses) of(key string) string {
 		return ""
 	}
 
-	// Keys may be binary, but exporters reject invalid UTF-8.
-	class := strings.ToValidUTF8(c.classify(key), "\uFFFD")
+	class := validText(c.classify(key))
 	if class == "" || c.admit(class) {
 		return class
 	}

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -145,4 +147,42 @@ func TestNoKeyClass(t *testing.T) {
 			}, options...)
 		})
 	}
+}
+
+// exampleOption returns the manual's example of WithKeyClass.
+func exampleOption() otelredlock.Option {
+	return otelredlock.WithKeyClass(func(key string) string {
+		for _, class := range []string{"orders", "invoices", "user"} { // your keys' prefixes
+			if strings.HasPrefix(key, class) {
+				return class
+			}
+		}
+		return ""
+	})
+}
+
+// Whatever form the keys have, the manual's example turns no part of an ID into a class.
+func TestExampleKeepsIDsOutOfClasses(t *testing.T) {
+	function := regexp.MustCompile(`(?s)WithKeyClass\(func\(key string\) string \{\n.*?\n\t?\}\)`)
+	codeIn := func(name string) []string { return strings.Fields(function.FindString(readDoc(t, name))) }
+	tested := codeIn("../redlock/otelredlock/keyclass_test.go")
+	for _, name := range []string{"monitoring/README.md", "../redlock/otelredlock/example_test.go"} {
+		if got := codeIn(name); len(got) == 0 || !slices.Equal(got, tested) {
+			t.Errorf("%s has the function %q, want %q", name, got, tested)
+		}
+	}
+
+	observe(t, func(t *testing.T, o *observed) {
+		l := o.Locker(o.cfg)
+		for _, format := range []string{"user:%d@example.com", "user-%d", "%d@example.com/inbox", "%d:cart", "job.%d", "orders/%d"} {
+			for i := range 3 {
+				o.lock(l, fmt.Sprintf(format, i))
+			}
+		}
+
+		want := map[string]int64{"user": 6, "orders": 3}
+		if got := o.byClass()["redlock.lease.held"]; !maps.Equal(got, want) {
+			t.Errorf("got the held leases %v, want %v", got, want)
+		}
+	}, exampleOption())
 }

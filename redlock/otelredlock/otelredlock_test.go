@@ -16,6 +16,7 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+	"unicode/utf8"
 
 	"github.com/redis/go-redis/v9/logging"
 	"go.opentelemetry.io/otel/attribute"
@@ -369,6 +370,42 @@ func TestOptions(t *testing.T) {
 	}, otelredlock.WithKeys(), otelredlock.WithAttributes(attribute.String("deployment", "prod")))
 }
 
+// Keys and addresses may be binary, but a single invalid string makes an exporter reject everything.
+func TestInvalidUTF8(t *testing.T) {
+	const invalid = "bad\xff"
+	own := otelredlock.WithAttributes(
+		attribute.String(invalid, invalid),
+		attribute.StringSlice("strings", []string{invalid}),
+		attribute.Slice("slice", attribute.StringValue(invalid)),
+		attribute.Map("map", attribute.String(invalid, invalid)))
+
+	observe(t, func(t *testing.T, o *observed) {
+		events := o.cfg.Observer
+		failure := fmt.Errorf("%s: %w", invalid, redlock.ErrNoQuorum)
+		ctx := events.Began(t.Context(), redlock.Began{Key: invalid})
+		events.Answered(ctx, redlock.Answer{Op: "grant", Addr: invalid})
+		events.Waiting(ctx, redlock.Waiting{Key: invalid, Err: failure})
+		events.Locked(ctx, redlock.Locked{Err: failure})
+		events.Spread(t.Context(), redlock.Share{Prefix: invalid})
+
+		check := func(where string, attributes ...attribute.KeyValue) {
+			for _, kv := range attributes {
+				if text := fmt.Sprint(kv.Key, kv.Value.AsInterface()); !utf8.ValidString(text) {
+					t.Errorf("%s has the attribute %q", where, text)
+				}
+			}
+		}
+		instruments, _ := o.collect()
+		for _, m := range instruments {
+			eachPoint(m, func(set attribute.Set, _ int64) { check(m.Name, set.ToSlice()...) })
+		}
+		span := o.spans.Ended()[0]
+		check("the span", span.Attributes()...)
+		check("the span's event", span.Events()[0].Attributes...)
+		check("the span's status", attribute.String("description", span.Status().Description))
+	}, own, otelredlock.WithKeys(), otelredlock.WithKeyClass(wholeKey))
+}
+
 // Alerts fire when they should, and only then. Key classes change neither when they fire nor their labels.
 func TestAlerts(t *testing.T) {
 	promtool, err := exec.LookPath("promtool")
@@ -456,11 +493,45 @@ func TestDocsRulesAndDashboardAgree(t *testing.T) {
 			t.Errorf("a rule or a panel uses %s, which the package comment does not explain", value[0])
 		}
 	}
+}
+
+// Each alert has a description. If it has a runbook, that is a section which does not send the reader back
+// to the rules. If its summary names a duration, that is exactly how long the rule waits.
+func TestAlertAnnotations(t *testing.T) {
+	runbook := regexp.MustCompile(` runbook: docs/([^#\s]+)#?(\S*)`)
+	duration := regexp.MustCompile(` summary: .* (\d+) minutes`)
+
 	for _, rule := range strings.Split(readDoc(t, "monitoring/alerts.yml"), "- alert: ")[1:] {
-		if !strings.Contains(rule, " description: ") || !strings.Contains(rule, " runbook: ") {
-			t.Errorf("the alert %s lacks a description or a runbook", strings.Fields(rule)[0])
+		rule, _, _ = strings.Cut(rule, "\n\n")
+		name := strings.Fields(rule)[0]
+		if !strings.Contains(rule, " description: ") {
+			t.Errorf("%s lacks a description", name)
+		}
+
+		if link := runbook.FindStringSubmatch(rule); link != nil {
+			if text := section(readDoc(t, link[1]), link[2]); text == "" || strings.Contains(text, "alerts.yml") {
+				t.Errorf("the runbook of %s is not a section with a remedy", name)
+			}
+		}
+
+		if said := duration.FindStringSubmatch(rule); said != nil {
+			// A range is satisfied by a single sample, so it would shorten the wait.
+			if !strings.Contains(rule, " for: "+said[1]+"m\n") || strings.Contains(rule, "_over_time") {
+				t.Errorf("%s does not wait for the %s minutes that its summary names", name, said[1])
+			}
 		}
 	}
+}
+
+// section returns the text under the heading that has the given anchor, or "" if there is none.
+func section(page, anchor string) string {
+	for _, part := range regexp.MustCompile(`(?m)^#+ `).Split(page, -1) {
+		heading, text, _ := strings.Cut(part, "\n")
+		if strings.ReplaceAll(strings.ToLower(heading), " ", "-") == anchor {
+			return text
+		}
+	}
+	return ""
 }
 
 // A lock that is left to expire raises no alert, unless its holder was watching.

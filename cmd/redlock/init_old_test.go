@@ -81,6 +81,21 @@ func TestTooOldServersAreRefused(t *testing.T) {
 	})
 }
 
+// With lua-replicate-commands turned off, a supported server behaves like Redis 4, so the errors name that setting.
+func TestScriptReplicationIsNamed(t *testing.T) {
+	inWorld(t, func(w *world) {
+		imitateRedis4(w.nodes[3])
+		w.nodes[3].SetInfo(map[string]string{"redis_version": "6.2.14"})
+		for _, args := range [][]string{{"init", "-a", "d"}, {"status", "-a", "d"}, {"doctor", "-a", "d"}, {"lock", "-a", "d", "--wait", "1s", "k"}} {
+			o := w.run(args...)
+			if o.code == exitPass {
+				w.Errorf("%q: got %+v", args, o)
+			}
+			w.expect(o, o.code, "6.2.14", "lua-replicate-commands")
+		}
+	})
+}
+
 // Grants use EVALSHA, so nothing vouches for a server that allows only EVAL.
 func TestServersWithoutEVALSHAAreRefused(t *testing.T) {
 	for _, refusal := range []string{"ERR unknown command 'evalsha'", "NOPERM this user has no permissions to run the 'evalsha' command"} {

@@ -17,7 +17,8 @@ import (
 //
 // Nothing that servers report proves this: containers on one host can all have a directory /data of their own. So
 // doctor compares the processes' working directories, which is where Redis keeps its files. That works only on Linux,
-// for servers on doctor's machine that allow CONFIG GET, and whose processes doctor's user may inspect.
+// for servers on doctor's machine that allow CONFIG GET, and whose processes doctor's user may inspect. A server in a
+// container reports a process ID that means nothing outside it, so doctor cannot find a shared volume.
 
 // dataFiles describes where a server keeps its data.
 type dataFiles struct {

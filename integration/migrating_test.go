@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -496,6 +497,75 @@ func TestFailEarly(t *testing.T) {
 	wantErr(t, obtain(), nil)
 	wantErr(t, nodes.Nodes()[0].Kill(ctx), nil)
 	wantErr(t, obtain(), redlock.ErrNoQuorum)
+}
+
+// A password from a credentials provider reaches the locker's next connection. If the application replaces its
+// client instead, the locker keeps the old password, and fails once it has to reconnect.
+func TestRotatingCredentials(t *testing.T) {
+	t.Parallel()
+	server := start(t, testbed.Spec{Nodes: 1}).Nodes()[0]
+	var password atomic.Value
+	rotate := func(next string) {
+		ask(t, server, "ACL", "SETUSER", "locks", "on", "resetpass", ">"+next, "~*", "&*", "+@all")
+		password.Store(next)
+	}
+	lockerFor := func(options *redis.Options) *redlock.Locker {
+		options.Addr = server.Origin
+		client := redis.NewClient(options)
+		t.Cleanup(func() { _ = client.Close() })
+		locker, err := redlock.NewUniversal(client, redlock.Config{Mode: redlock.Plain, NodeTimeout: usual.NodeTimeout, MaxWait: patience})
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = locker.Close() })
+		return locker
+	}
+
+	rotate("first")
+	fixed := lockerFor(&redis.Options{Username: "locks", Password: "first"})
+	providers := []*redlock.Locker{
+		lockerFor(&redis.Options{CredentialsProvider: func() (string, string) { return "locks", password.Load().(string) }}),
+		lockerFor(&redis.Options{CredentialsProviderContext: func(context.Context) (string, string, error) {
+			return "locks", password.Load().(string), nil
+		}}),
+	}
+	for _, locker := range append(providers, fixed) {
+		unlock(t, lock(t, locker, "k"))
+	}
+
+	rotate("second")
+	unlock(t, lock(t, fixed, "k")) // Its connection is still authenticated.
+
+	ask(t, server, "CLIENT", "KILL", "USER", "locks")
+	for _, locker := range providers {
+		unlock(t, lock(t, locker, "k"))
+	}
+	_, err := fixed.Lock(t.Context(), "k")
+	wantErr(t, err, redlock.ErrNoQuorum, "WRONGPASS")
+}
+
+// A wrapper that assigns the result of every TryLock to its field forgets the lease that it holds, and the key
+// stays locked. One that stores only a successful result can unlock.
+func TestReusedMutex(t *testing.T) {
+	t.Parallel()
+	for storesFailures, want := range map[bool]error{true: redlock.ErrHeld, false: nil} {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := redlocktest.Start(t, 1)
+			locker := nodes.Locker(startingConfiguration()).WithExpiry(8 * time.Second)
+
+			var held *redlock.Lease
+			for range 2 {
+				lease, err := locker.TryLock(t.Context(), "k")
+				if err == nil || storesFailures {
+					held = lease
+				}
+			}
+			_ = held.Unlock(t.Context())
+
+			_, err := nodes.Locker(startingConfiguration()).TryLock(t.Context(), "k")
+			wantErr(t, err, want)
+		})
+	}
 }
 
 // Holder replaces EXISTS, even in Plain mode.

@@ -22,6 +22,10 @@ import (
 // [Config.MaxTTL]. If d is below 10ms, every locking method returns an error, as does
 // [Locker.Spread] for any expiry.
 //
+// Like MaxHold, the expiry applies to every other kind of lease. For example, a leader that was elected
+// through WithExpiry(time.Hour) loses its lease after an hour. Neither setting limits a ticket, or the time
+// for which a finished job's key stays locked, because [Lease.DetachFor] and [Locker.Once] take those durations.
+//
 // In [Fenced] mode, a crash, an outage or [Locker.Close] frees the key within the TTL, so the work must
 // use [Lease.Context]. In [Plain] mode, the key stays locked until the expiry, as with redsync, unless
 // [Lease.Unlock] is called before Close. After a crash, it can stay locked for up to one TTL longer.
@@ -29,7 +33,8 @@ import (
 // Unless [Lease.Context] or [Lease.Done] is called, as it is by [Locker.Do], a Plain lease may be left to
 // expire. It can be extended or unlocked until its expiry, even after an outage; but see [Lease.Err]. If d
 // exceeds the TTL, locking takes two round trips, and all such leases of a Locker share ten renewals per
-// second, except while a node lacks their keys.
+// second, except while a node lacks their keys. Otherwise each lease is renewed about ten times, so if you
+// leave many short locks to expire, use l.WithTTL(d/2).WithExpiry(d).
 func (l *Locker) WithExpiry(d time.Duration) *Locker {
 	s := l.settings
 	s.expiry = d

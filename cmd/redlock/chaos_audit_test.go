@@ -231,7 +231,7 @@ func TestChaosSkipsUnlockedAccess(t *testing.T) {
 
 	for _, preset := range []string{"kill-minority", "audit"} {
 		r := startChaos(t, dir, "redlock chaos "+preset+" --nodes embedded:3 -- ./check.sh")
-		r.wantExit(exitFail, "It printed: "+unlocked)
+		r.wantExit(exitFail, "this ErrUnlocked: "+unlocked)
 		r.wantExit(exitFail, "pass "+skip)
 		wantOnPage("index.html", unlocked)
 		wantOnPage("index.html", "pass "+skip)

@@ -67,9 +67,9 @@ func (e *evidence) unlockedText() string {
 		return r
 	}, chaos.Shorten(seen.first, 300))
 
-	text := fmt.Sprintf("It printed: %s.", quoted)
+	text := fmt.Sprintf("The output contains this ErrUnlocked: %s.", quoted)
 	if seen.count > 1 {
-		text = fmt.Sprintf("It printed %s, starting with: %s.", report.Count(seen.count, "such error"), quoted)
+		text = fmt.Sprintf("The output contains %s, starting with: %s.", report.Count(seen.count, "ErrUnlocked error"), quoted)
 	}
 	if e.ExitCode != 0 && !e.interrupted {
 		text += fmt.Sprintf(" The command failed (%s).", e.ending())
@@ -83,7 +83,7 @@ func (t *Tested) skipNote() string {
 	case t.skipsUnlocked:
 		return "Any ErrUnlocked from CheckHeld was ignored (--skip " + UnlockedCheck + ")."
 	case t.hasUnlockedAccess():
-		return "If a test provokes that error, or only canceled work gets it, pass --skip " + UnlockedCheck + "."
+		return "If a test provokes ErrUnlocked, or only canceled work gets it, pass --skip " + UnlockedCheck + "."
 	}
 	return ""
 }

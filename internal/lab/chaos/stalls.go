@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/quorumlock/quorumlock/clock"
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
+	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
@@ -18,16 +20,32 @@ import (
 
 const (
 	beatInterval = 50 * time.Millisecond
-	// longestBeat is the longest time between two beats that is not a stall.
-	longestBeat = 200 * time.Millisecond
+	// A process is stalled if wakeUps beats in a row are late by more than longestDelay in total. A request waits
+	// for about as many wake-ups on its way through the proxies and servers. On a starved machine, these add up to
+	// a timeout although none of them is long.
+	wakeUps      = 8
+	longestDelay = 150 * time.Millisecond
 )
 
+// Stall is the fault that a long stall of this process is to servers with replicas. They lose contact with each
+// other, and may fail over.
+const Stall testbed.FaultKind = "stall"
+
 // WatchStalls records the stalls of this process until stop is called. They affect all clients, because it runs
-// the proxies and any in-memory nodes.
-func (r *Run) WatchStalls() (stop func()) {
+// the proxies and any in-memory nodes. If long is not nil, it receives the stalls that count as a [Stall] fault,
+// unless it is full.
+func (r *Run) WatchStalls(long chan<- history.Span) (stop func()) {
+	const harmless = time.Second // Servers ping each other every 1.5 s at most, and give up after 3 s.
 	return Beat(r.Now, 0, func(_ time.Duration, stall *history.Stall) {
-		if stall != nil {
-			r.History.AddStall(*stall)
+		if stall == nil {
+			return
+		}
+		r.History.AddStall(*stall)
+		if lengthOf(*stall)-Grace > harmless {
+			select {
+			case long <- history.Span{From: stall.From, Until: stall.Until - Grace}:
+			default:
+			}
 		}
 	})
 }
@@ -37,32 +55,49 @@ func (r *Run) WatchStalls() (stop func()) {
 // a while, so each stall is extended by Grace.
 func Beat(now func() time.Duration, process int, beat func(at time.Duration, stall *history.Stall)) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
-	last := now()
+	times := []time.Duration{now()} // of the latest beats, since any stall
 	lastInstant := clock.Now()
 
 	var beats sync.WaitGroup
 	beats.Go(func() {
 		for running := true; running; {
 			running = timing.Sleep(ctx, beatInterval)
+			runtime.Gosched() // A timer's goroutine jumps the run queue, but one that reads a reply does not.
+			last := times[len(times)-1]
 			at := now()
 			instant := clock.Now()
-			stall := &history.Stall{Process: process, Span: history.Span{From: last, Until: at + Grace}}
+			times = append(times[max(0, len(times)-wakeUps):], at)
 
 			// On Linux, only the wall clock shows a sleep. now is read again, so that a pause cannot pass for one.
-			if slept := instant.Sub(lastInstant) - (now() - last); slept > longestBeat {
-				stall.Slept = slept
-			} else if at-last <= longestBeat {
-				stall = nil
+			stall := findStall(times, instant.Sub(lastInstant)-(now()-last))
+			if stall != nil {
+				stall.Process = process
+				times = []time.Duration{at}
 			}
-			beat(at, stall)
-			last = at
 			lastInstant = instant
+			beat(at, stall)
 		}
 	})
 	return func() {
 		cancel()
 		beats.Wait()
 	}
+}
+
+// findStall returns the shortest stall that ends with the last of some beats, or nil. missed is how much time the
+// run's clock has missed since the beat before it.
+func findStall(beats []time.Duration, missed time.Duration) *history.Stall {
+	last := len(beats) - 1
+	for first := last - 1; first >= 0; first-- {
+		span := history.Span{From: beats[first], Until: beats[last] + Grace}
+		if missed > longestDelay {
+			return &history.Stall{Span: span, Slept: missed}
+		}
+		if due := beats[first] + time.Duration(last-first)*beatInterval; beats[last]-due > longestDelay {
+			return &history.Stall{Span: span}
+		}
+	}
+	return nil
 }
 
 // stallText describes the stalls that no fault explains, or returns "" if there were none.
@@ -95,7 +130,7 @@ func (r *Report) unplannedStalls() (merged []history.Stall) {
 	for _, s := range slices.SortedFunc(slices.Values(r.History.Stalls), byStart) {
 		s.Until -= Grace
 		explains := func(f history.Fault) bool { return s.Process != 0 && f.Process == s.Process }
-		if lengthOf(s) <= longestBeat || slices.ContainsFunc(faults.Touching(s.Span), explains) {
+		if lengthOf(s) <= beatInterval+longestDelay || slices.ContainsFunc(faults.Touching(s.Span), explains) {
 			continue
 		}
 

@@ -44,6 +44,27 @@ func TestBeatsCoverEveryPause(t *testing.T) {
 	}
 }
 
+// Short delays are a stall if enough of them come together to time out a request.
+func TestDelaysAddUp(t *testing.T) {
+	for delay, want := range map[time.Duration]bool{10 * time.Millisecond: false, 40 * time.Millisecond: true} {
+		synctest.Test(t, func(t *testing.T) {
+			began := time.Now()
+			now := func() time.Duration { return time.Since(began) }
+			stalled := false
+			stop := Beat(now, 1, func(_ time.Duration, stall *history.Stall) {
+				stalled = stalled || stall != nil
+				time.Sleep(delay)
+			})
+			time.Sleep(time.Minute)
+			stop()
+
+			if stalled != want {
+				t.Errorf("every beat is %v late: got a stall: %t", delay, stalled)
+			}
+		})
+	}
+}
+
 func TestSleepIsAStall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()

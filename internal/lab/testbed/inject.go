@@ -101,7 +101,7 @@ var ErrNoVictim = errors.New("no suitable process was found")
 // fault. The plan must be in chronological order. The error joins those of the injections.
 func (b *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, notify func(Injection)) error {
 	run := &injector{bed: b, plan: plan, clients: clients, notify: notify}
-	began := run.now()
+	began := b.now()
 	for range plan {
 		run.progress = append(run.progress, progress{over: make(chan struct{}), recovered: make(chan struct{})})
 	}
@@ -109,7 +109,7 @@ func (b *Bed) Inject(ctx context.Context, plan []Injection, clients Clients, not
 	var all multierror.Group
 	for n := range plan {
 		// A long run plans thousands of injections, so each gets its goroutine only when it is due.
-		if !timing.Sleep(ctx, plan[n].From-run.now().Sub(began)) {
+		if !timing.Sleep(ctx, plan[n].From-b.now().Sub(began)) {
 			break
 		}
 		all.Go(func() error {
@@ -135,13 +135,6 @@ type injector struct {
 	notify func(Injection)
 }
 
-func (r *injector) now() time.Time {
-	if r.bed.Now == nil {
-		return time.Now()
-	}
-	return r.bed.Now()
-}
-
 // progress is what later injections need to know about an earlier one.
 type progress struct {
 	over      chan struct{} // closed when the injection is over
@@ -160,7 +153,7 @@ func (r *injector) play(ctx context.Context, number int) (err error) {
 		if err != nil {
 			i.Error = err.Error()
 		}
-		*step = cmp.Or(*step, r.now()) // watchFailover may have set it.
+		*step = cmp.Or(*step, r.bed.now()) // watchFailover may have set it.
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		r.notify(i)
@@ -186,7 +179,7 @@ func (r *injector) play(ctx context.Context, number int) (err error) {
 	if !i.Fault.instant() {
 		err = errors.Join(err, each(actions, undo))
 	}
-	r.progress[number].resumed = r.now() // unless an outage outlasts it
+	r.progress[number].resumed = r.bed.now() // unless an outage outlasts it
 
 	// The nodes must have recovered before the next fault, if there is one.
 	if late := r.settle(ctx, i); ctx.Err() == nil {
@@ -201,7 +194,7 @@ func (r *injector) awaitTurn(ctx context.Context, number int) bool {
 	for n, earlier := range r.plan[:number] {
 		if i.keepsGapAfter(earlier) {
 			<-r.progress[n].recovered
-			timing.Sleep(ctx, i.From-earlier.Until-r.now().Sub(r.progress[n].resumed))
+			timing.Sleep(ctx, i.From-earlier.Until-r.bed.now().Sub(r.progress[n].resumed))
 		}
 	}
 
@@ -289,7 +282,7 @@ func (r *injector) watchFailover(ctx context.Context, i *Injection, shards []*sh
 	probing := context.WithoutCancel(ctx)
 	for i.Promoted = i.Active; ; timing.Sleep(ctx, probeInterval) {
 		isLast := ctx.Err() != nil
-		probed := r.now()
+		probed := r.bed.now()
 		hasNoMaster := !slices.ContainsFunc(shards, func(s *shard) bool { return s.mayBePromoted(probing) })
 
 		switch {

@@ -6,9 +6,12 @@ import (
 	"net/url"
 	"runtime"
 	"slices"
+	"time"
 
 	"github.com/hashicorp/go-multierror"
 	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
 // Layout is how servers are grouped into nodes. With replicas, a [Node] is a master together with its
@@ -154,18 +157,47 @@ func (b *Bed) startLayout(ctx context.Context, spec Spec, newBackend newBackend)
 // again. No server may have an active fault.
 func (b *Bed) Settle(ctx context.Context) error {
 	return await(ctx, func() error {
+		b.settling.Lock()
+		defer b.settling.Unlock()
 		if b.spec.has(Migration) {
 			if err := b.regroup(ctx); err != nil {
 				return err
 			}
 		}
-		for _, s := range b.shards {
-			if err := s.checkWhole(ctx); err != nil {
-				return err
-			}
-		}
-		return nil
+		return b.checkWhole(ctx)
 	})
+}
+
+// AwaitCalm blocks until every node with replicas has stayed recovered for a while, or ctx is done. It returns
+// when that began, or else the current time. Unlike Settle, it may be called while faults are being injected.
+func (b *Bed) AwaitCalm(ctx context.Context) (since time.Time) {
+	const checks = 20 // Servers that have just been interrupted may take a moment to declare a failure.
+	for passed := 0; passed < checks; {
+		if !timing.Sleep(ctx, probeInterval) {
+			return b.now()
+		}
+
+		b.settling.Lock()
+		err := b.checkWhole(ctx)
+		b.settling.Unlock()
+		passed++
+		if err != nil {
+			passed = 0
+		} else if passed == 1 {
+			since = b.now()
+		}
+	}
+	return since
+}
+
+// checkWhole returns nil if every shard is ready for a failover. settling must be held.
+func (b *Bed) checkWhole(ctx context.Context) error {
+	for _, s := range b.shards {
+		if err := s.checkWhole(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // machines is the number of machines in the Machines variant.

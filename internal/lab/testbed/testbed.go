@@ -129,6 +129,8 @@ type Bed struct {
 	mu         sync.Mutex   // guards containers
 	containers []*container // all that the bed has created
 
+	settling sync.Mutex // held while the shards are regrouped or checked
+
 	closing sync.Once
 	closed  error
 }
@@ -213,6 +215,13 @@ func (b *Bed) prepare(ctx context.Context, spec Spec) (_ newBackend, err error) 
 		return b.prepareContainers(ctx, spec)
 	}
 	return processes(ctx, spec, b.dir)
+}
+
+func (b *Bed) now() time.Time {
+	if b.Now == nil {
+		return time.Now()
+	}
+	return b.Now()
 }
 
 // Kind returns how the nodes are run, or "" for attached nodes.

@@ -50,7 +50,7 @@ func TestClocksBlameTheWrongOne(t *testing.T) {
 			answer := Info{Info: schema.Info{Clock: 1}}
 			all = append(all, Health{Node: &node.Node{Index: i}, Addr: string(rune('a' + i)), Info: answer, Ahead: seconds * time.Second})
 		}
-		m := &Members{stored: schema.Settings{MaxTTL: 30 * time.Second}}
+		m := &Members{Layout: Layout{stored: schema.Settings{MaxTTL: 30 * time.Second}}}
 		m.ClocksOf(all).addTo(all)
 
 		for _, h := range all {

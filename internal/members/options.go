@@ -17,8 +17,8 @@ import (
 //
 // The credentials, TLS settings and Dialer are those that the client was given for that server. What it was not
 // given comes from the first given node, and so does the database. TLS settings are inherited as a whole.
-func (g *Group) optionsFor(addrs ...string) *redis.Options {
-	first, own := g.given[0], g.givenAt(addrs...)
+func (v *view) optionsFor(addrs ...string) *redis.Options {
+	first, own := v.given[0], v.givenAt(addrs...)
 	if own == nil {
 		return withAddr(first, addrs[0])
 	}
@@ -38,9 +38,9 @@ func (g *Group) optionsFor(addrs ...string) *redis.Options {
 }
 
 // givenAt returns the options of the first of addrs that the client was given, or nil.
-func (g *Group) givenAt(addrs ...string) *redis.Options {
+func (v *view) givenAt(addrs ...string) *redis.Options {
 	for _, addr := range addrs {
-		for _, o := range g.given {
+		for _, o := range v.given {
 			if connection.Addr(o) == addr {
 				return o
 			}

@@ -43,7 +43,7 @@ func TestOptionsFor(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		o := (&Group{given: options}).optionsFor("d:6379", "alias:6379")
+		o := (&view{given: options}).optionsFor("d:6379", "alias:6379")
 		got := fmt.Sprintf("%s:%s db%d", o.Username, o.Password, o.DB)
 		if o.TLSConfig != nil {
 			got += " tls:" + o.TLSConfig.ServerName
@@ -68,7 +68,7 @@ func TestInheritedPasswordKeepsItsTransport(t *testing.T) {
 			first.Addr, own.Addr = "a:6379", "d:6379"
 			first.Password = "1"
 
-			o := (&Group{given: []*redis.Options{&first, &own}}).optionsFor(own.Addr)
+			o := (&view{given: []*redis.Options{&first, &own}}).optionsFor(own.Addr)
 			sameDialer := reflect.ValueOf(o.Dialer).Pointer() == reflect.ValueOf(first.Dialer).Pointer()
 			if o.Password != first.Password || o.TLSConfig != first.TLSConfig || !sameDialer {
 				t.Errorf("clients %d and %d: the password is not sent as the first client sends it", i, j)
@@ -82,7 +82,7 @@ func TestOwnPasswordKeepsItsDialer(t *testing.T) {
 	first := &redis.Options{Addr: "a:6379", Password: "1", TLSConfig: &tls.Config{InsecureSkipVerify: true}}
 	own := &redis.Options{Addr: "d:6379", Password: "4", Dialer: new(tls.Dialer).DialContext}
 
-	o := (&Group{given: []*redis.Options{first, own}}).optionsFor(own.Addr)
+	o := (&view{given: []*redis.Options{first, own}}).optionsFor(own.Addr)
 	if o.Password != own.Password || o.Dialer == nil || o.TLSConfig != nil {
 		t.Error("the password is not sent as its own client sends it")
 	}
@@ -93,7 +93,7 @@ func TestUserNameAloneInheritsThePassword(t *testing.T) {
 	first := &redis.Options{Addr: "a:6379", Username: "u", Password: "1"}
 	own := &redis.Options{Addr: "d:6379", Username: "u"}
 
-	o := (&Group{given: []*redis.Options{first, own}}).optionsFor(own.Addr)
+	o := (&view{given: []*redis.Options{first, own}}).optionsFor(own.Addr)
 	if o.Username != "u" || o.Password != "1" {
 		t.Errorf("got %s:%s, want u:1", o.Username, o.Password)
 	}

@@ -31,7 +31,7 @@ const (
 
 // wantsTLS reports whether the client has asked for TLS, in general or for any one node.
 func (g *Group) wantsTLS() bool {
-	return g.cfg.TLS != nil || slices.ContainsFunc(g.given, func(o *redis.Options) bool { return o.TLSConfig != nil })
+	return g.cfg.TLS != nil || slices.ContainsFunc(g.view.given, func(o *redis.Options) bool { return o.TLSConfig != nil })
 }
 
 // checkTLS logs a warning if c, which was opened with the options o, is less secure than the client has asked for.
@@ -83,10 +83,10 @@ func verifiesLess(used, wanted *tls.Config) bool {
 // inheritsSkipVerify reports whether o verifies nothing only because another node's address says so, while
 // some address does ask for verification.
 func (g *Group) inheritsSkipVerify(o *redis.Options) bool {
-	own := g.givenAt(connection.Addr(o))
+	own := g.view.givenAt(connection.Addr(o))
 	isChosen := own != nil && skipsVerify(own.TLSConfig)
 	verifies := func(given *redis.Options) bool { return given.TLSConfig != nil && !skipsVerify(given.TLSConfig) }
-	return skipsVerify(o.TLSConfig) && !isChosen && slices.ContainsFunc(g.given, verifies)
+	return skipsVerify(o.TLSConfig) && !isChosen && slices.ContainsFunc(g.view.given, verifies)
 }
 
 func skipsVerify(c *tls.Config) bool { return c != nil && c.InsecureSkipVerify && !hasOwnVerifier(c) }

@@ -1,0 +1,212 @@
+package members
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node/connection"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
+	"github.com/quorumlock/quorumlock/quorum"
+)
+
+// A view is all that a client has learned about the nodes. Its methods do no I/O and read no clock. They
+// take the time as an argument, and return what the [Group] must do. Between steps, the Group also records
+// failures, dials and address checks in it.
+type view struct {
+	// These fields never change.
+	given    []*redis.Options
+	settings schema.Settings // the client's own
+	plain    bool
+
+	observed    []observedState // by index; a node that is down keeps its last state
+	responded   quorum.Set      // the nodes that have answered or failed
+	answeredAt  clock.Instant   // when a node of this deployment last answered
+	proposed    *Configuration  // from [Group.Adopt] or [Group.Init]; otherwise nil
+	generations *Generations    // the newest known ones; replaced whenever they change
+	unsaved     unsaved         // merged from all nodes
+	closed      bool            // the layout may no longer change
+
+	effects []effect // for the next outcome
+}
+
+// outcome is the result of a step.
+type outcome struct {
+	layout      *Layout    // the same pointer as before, unless it has changed
+	effects     []effect   // to be carried out in order, before the layout is published
+	decisions   []decision // by index
+	votingKnown bool       // see [decide]
+}
+
+// An effect is something that the Group must do to a node.
+type effect struct {
+	kind    effectKind
+	index   int
+	options *redis.Options // for openNode
+}
+
+type effectKind int
+
+const (
+	openNode   effectKind = iota // replace the node at this index, or add one
+	closeNode                    // once the new layout is published
+	askInfo                      // read its info again
+	useOwnAddr                   // forget which of its addresses have led to the wrong server
+)
+
+func (v *view) emit(kind effectKind, index int) {
+	v.effects = append(v.effects, effect{kind: kind, index: index})
+}
+
+func (v *view) takeEffects() (effects []effect) {
+	effects, v.effects = v.effects, nil
+	return effects
+}
+
+// start sets up the view of a client that knows only the given nodes.
+func (v *view) start(given []*redis.Options, settings schema.Settings, plain bool) outcome {
+	*v = view{given: given, settings: settings, plain: plain, generations: new(Generations)}
+	for _, options := range given {
+		i := v.addNode(options)
+		v.observed[i].given = true
+	}
+
+	first := &Layout{Rule: quorum.Majority(len(given)), MaxTTL: settings.MaxTTL, stored: settings}
+	return outcome{layout: first, effects: v.takeEffects()}
+}
+
+// step draws all conclusions from what the nodes have reported. Each stage uses the results of those before it.
+//
+// The first stage also uses isOutdated and isStuck from the previous step, so a second step can conclude more
+// than the first, even without news.
+func (v *view) step(now clock.Instant, m *Layout) outcome {
+	m = v.reconfigure(now, m)   // Which configuration is the newest, and which node is which member? follow.go
+	m = v.followSettings(m)     // Which MaxTTL and Replicas apply? follow.go
+	v.followGenerations(now, m) // Which servers have been replaced? generations.go
+	v.markStuck(now, m)         // Which of those cannot take over again? generations.go
+	v.markStale(now, m)         // Which replies are too old to prove anything?
+
+	decisions, votingKnown := decide(v.observed, m, v.settings) // Who votes, and what must each node store? decide.go
+	v.propagateUnsaved(m, decisions)                            // Whose durable mark is void? unsaved.go
+	return outcome{m, v.takeEffects(), decisions, votingKnown}
+}
+
+// A report is a node's info, and how it was obtained.
+type report struct {
+	index  int
+	info   Info
+	sent   clock.Instant // when it was requested
+	dialed time.Duration // when the dial of its connection began, in monotonic time
+	dials  int64         // the node's number of dials so far
+}
+
+// overtook reports whether the recorded info is newer than one that was requested at sent. This can happen when
+// a reply sits unread in a stopped process while a reply on another connection overtakes it.
+func (o observedState) overtook(info Info, sent clock.Instant) bool {
+	// An earlier timestamp alone proves nothing, because the server's clock may have been set back.
+	earlierOnServer := info.Run == o.info.Run && info.Clock < o.info.Clock
+	return earlierOnServer && sent.Mono() <= o.askedAt.Mono()
+}
+
+// recordInfo records a node's newest info. conf is the client's configuration.
+func (v *view) recordInfo(now clock.Instant, conf *Configuration, r report) {
+	o, info := &v.observed[r.index], r.info
+	info.Flushed = info.wasFlushedSince(o.info)
+	o.recordSighting(r.sent, info.servers.name == o.info.servers.name, r.dials)
+	o.info = info
+	o.lastConf = cmp.Or(info.Conf, o.lastConf)
+	o.askedAt = r.sent
+	o.dialedAt = r.dialed
+	o.compareGeneration(now, *v.generations) // Members are assigned before generations are merged.
+	if info.mayBeOldMaster() {
+		v.emit(useOwnAddr, r.index) // Only the node's own address follows a failover.
+	}
+	// If a former master replies as a replica, a failover is under way, and its address is not a mistake.
+	o.wasMaster = o.wasMaster || info.Role == "master"
+
+	isOurDeployment := conf.OtherDeployment(info) == nil
+	if isOurDeployment {
+		v.answeredAt = r.sent // The client follows another deployment only once its own has been silent.
+		v.unsaved = v.unsaved.learn(info)
+	}
+	v.responded = v.responded.With(r.index)
+}
+
+// addNode adds a node, and returns its index.
+func (v *view) addNode(options *redis.Options) int {
+	i := v.allocateIndex()
+	v.observed[i] = observedState{addr: connection.Addr(options), database: options.DB}
+	v.effects = append(v.effects, effect{openNode, i, options})
+	return i
+}
+
+// allocateIndex returns an index for a new node. Once all indexes are taken, it reuses that of a
+// removed node, or else evicts a non-member.
+func (v *view) allocateIndex() int {
+	if len(v.observed) != quorum.MaxNodes {
+		v.observed = append(v.observed, observedState{})
+		return len(v.observed) - 1
+	}
+
+	if i := slices.IndexFunc(v.observed, func(o observedState) bool { return o.removed }); i >= 0 {
+		return i
+	}
+
+	// A non-member exists, because a configuration has at most MaxNodes members, and one still lacks a node.
+	i := slices.IndexFunc(v.observed, func(o observedState) bool { return o.memberID == "" })
+	v.emit(closeNode, i)
+	return i
+}
+
+// markStale marks the replies that cannot prove that the configuration is the newest one. A
+// reply is stale if it is older than half of MaxTTL; a configuration change always takes
+// longer than that. A reply is also stale if it was requested before some node was first seen
+// empty, because the server that lost its data may be the one that sent the reply, reached at
+// another address.
+//
+// The configuration is restored to an empty node only with such proof from a majority. While any
+// node is empty, markStale therefore refreshes the stale replies. It also does so while clients
+// with another number of nodes compete to set up the deployment; see [census.overridesBootstrap].
+func (v *view) markStale(now clock.Instant, m *Layout) {
+	lastEmpty := v.trackEmpty()
+
+	hasOtherNodeCount := func(o observedState) bool { return o.info.Meta != "" && o.info.Settings.Nodes != v.settings.Nodes }
+	competingBootstrap := m.Conf == nil && slices.ContainsFunc(v.observed, hasOtherNodeCount)
+	needsSetup := lastEmpty != (clock.Instant{}) || competingBootstrap
+
+	for i := range v.observed {
+		o := &v.observed[i]
+		// The order matters only if there is a configuration to restore to an empty node.
+		predatesLoss := m.Conf != nil && o.askedAt.Mono() < lastEmpty.Mono()
+		o.stale = now.Sub(o.askedAt) > m.maxInfoAge() || predatesLoss
+
+		hasStaleReply := !o.removed && o.stale && o.info.Answered()
+		if needsSetup && hasStaleReply {
+			v.emit(askInfo, i)
+		}
+	}
+}
+
+// trackEmpty updates each node's emptySince. It returns the latest one, or zero if no node is empty.
+// A superseded server counts as empty once nothing else keeps it from taking over.
+func (v *view) trackEmpty() (latest clock.Instant) {
+	for i := range v.observed {
+		o := &v.observed[i]
+		rejoins := o.isSuperseded() && o.rereadsLeft() == 0 && !o.mustFinishWait()
+		if o.removed || !(o.info.IsEmpty() || rejoins) {
+			o.emptySince = clock.Instant{}
+			continue
+		}
+
+		if o.emptySince == (clock.Instant{}) {
+			o.emptySince = o.askedAt
+		}
+		if o.emptySince.Mono() > latest.Mono() {
+			latest = o.emptySince
+		}
+	}
+	return latest
+}

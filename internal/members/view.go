@@ -1,14 +1,11 @@
 package members
 
 import (
-	"cmp"
 	"slices"
-	"time"
 
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/clock"
-	"github.com/quorumlock/quorumlock/internal/node/connection"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/quorum"
 )
@@ -83,82 +80,15 @@ func (v *view) start(given []*redis.Options, settings schema.Settings, plain boo
 // The first stage also uses isOutdated and isStuck from the previous step, so a second step can conclude more
 // than the first, even without news.
 func (v *view) step(now clock.Instant, m *Layout) outcome {
-	m = v.reconfigure(now, m)   // Which configuration is the newest, and which node is which member? follow.go
-	m = v.followSettings(m)     // Which MaxTTL and Replicas apply? follow.go
-	v.followGenerations(now, m) // Which servers have been replaced? generations.go
-	v.markStuck(now, m)         // Which of those cannot take over again? generations.go
+	m = v.reconfigure(now, m)   // Which configuration is the newest, and which node is which member? view_follow.go
+	m = v.followSettings(m)     // Which MaxTTL and Replicas apply? view_follow.go
+	v.followGenerations(now, m) // Which servers have been replaced? view_generations.go
+	v.markStuck(now, m)         // Which of those cannot take over again? view_generations.go
 	v.markStale(now, m)         // Which replies are too old to prove anything?
 
-	decisions, votingKnown := decide(v.observed, m, v.settings) // Who votes, and what must each node store? decide.go
-	v.propagateUnsaved(m, decisions)                            // Whose durable mark is void? unsaved.go
+	decisions, votingKnown := decide(v.observed, m, v.settings) // Who votes, and what must each node store? view_decide.go
+	v.propagateUnsaved(m, decisions)                            // Whose durable mark is void? view_unsaved.go
 	return outcome{m, v.takeEffects(), decisions, votingKnown}
-}
-
-// A report is a node's info, and how it was obtained.
-type report struct {
-	index  int
-	info   Info
-	sent   clock.Instant // when it was requested
-	dialed time.Duration // when the dial of its connection began, in monotonic time
-	dials  int64         // the node's number of dials so far
-}
-
-// overtook reports whether the recorded info is newer than one that was requested at sent. This can happen when
-// a reply sits unread in a stopped process while a reply on another connection overtakes it.
-func (o observedState) overtook(info Info, sent clock.Instant) bool {
-	// An earlier timestamp alone proves nothing, because the server's clock may have been set back.
-	earlierOnServer := info.Run == o.info.Run && info.Clock < o.info.Clock
-	return earlierOnServer && sent.Mono() <= o.askedAt.Mono()
-}
-
-// recordInfo records a node's newest info. conf is the client's configuration.
-func (v *view) recordInfo(now clock.Instant, conf *Configuration, r report) {
-	o, info := &v.observed[r.index], r.info
-	info.Flushed = info.wasFlushedSince(o.info)
-	o.recordSighting(r.sent, info.servers.name == o.info.servers.name, r.dials)
-	o.info = info
-	o.lastConf = cmp.Or(info.Conf, o.lastConf)
-	o.askedAt = r.sent
-	o.dialedAt = r.dialed
-	o.compareGeneration(now, *v.generations) // Members are assigned before generations are merged.
-	if info.mayBeOldMaster() {
-		v.emit(useOwnAddr, r.index) // Only the node's own address follows a failover.
-	}
-	// If a former master replies as a replica, a failover is under way, and its address is not a mistake.
-	o.wasMaster = o.wasMaster || info.Role == "master"
-
-	isOurDeployment := conf.OtherDeployment(info) == nil
-	if isOurDeployment {
-		v.answeredAt = r.sent // The client follows another deployment only once its own has been silent.
-		v.unsaved = v.unsaved.learn(info)
-	}
-	v.responded = v.responded.With(r.index)
-}
-
-// addNode adds a node, and returns its index.
-func (v *view) addNode(options *redis.Options) int {
-	i := v.allocateIndex()
-	v.observed[i] = observedState{addr: connection.Addr(options), database: options.DB}
-	v.effects = append(v.effects, effect{openNode, i, options})
-	return i
-}
-
-// allocateIndex returns an index for a new node. Once all indexes are taken, it reuses that of a
-// removed node, or else evicts a non-member.
-func (v *view) allocateIndex() int {
-	if len(v.observed) != quorum.MaxNodes {
-		v.observed = append(v.observed, observedState{})
-		return len(v.observed) - 1
-	}
-
-	if i := slices.IndexFunc(v.observed, func(o observedState) bool { return o.removed }); i >= 0 {
-		return i
-	}
-
-	// A non-member exists, because a configuration has at most MaxNodes members, and one still lacks a node.
-	i := slices.IndexFunc(v.observed, func(o observedState) bool { return o.memberID == "" })
-	v.emit(closeNode, i)
-	return i
 }
 
 // markStale marks the replies that cannot prove that the configuration is the newest one. A

@@ -8,7 +8,7 @@ import (
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// This file carries out the steps that takeover.go decides on. Each of them reads a node's info, which also stores
+// This file carries out the steps that view_takeover.go decides on. Each of them reads a node's info, which also stores
 // the node's update.
 
 // hasNewStep reports whether a node has a step that it did not have before. A step that keeps failing is not new,

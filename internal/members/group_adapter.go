@@ -2,15 +2,17 @@ package members
 
 import (
 	"context"
+	"slices"
 	"sync/atomic"
 	"time"
+
+	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/clock"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/node/connection"
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
-	"github.com/redis/go-redis/v9"
 )
 
 // adapter connects one node to its [Group]. It forwards the observations of the node's request queue
@@ -20,11 +22,11 @@ type adapter struct {
 	node       *node.Node
 	index      int
 	addr       string
-	databases  string       // the other ones that the node's info covers; see databases.go
+	databases  string       // the other ones that the node's info covers; see view_databases.go
 	addrOffset atomic.Int64 // number of addresses that reached the wrong server; see [adapter.NextAddress]
 	dials      atomic.Int64 // how many connections the node has asked for
 
-	isUnencrypted atomic.Bool // the latest connection lacks the TLS that the client wants; see tls.go
+	isUnencrypted atomic.Bool // the latest connection lacks the TLS that the client wants; see dial_tls.go
 
 	// These fields are used only by the node's request queue goroutine.
 	refreshedFor string        // the last run ID that triggered [Group.refreshOthers]
@@ -120,6 +122,32 @@ func (p *adapter) VerifyServer(ctx context.Context, conn redis.Cmdable, info sch
 	if !single {
 		g.recordAddressCheck(p.index, g.checkAddress(ctx, p.node.Client().Options(), conn, parse(info)))
 	}
+}
+
+// refreshOthers waits until every voter has answered or failed within the last [node.InfoInterval]. It
+// is called for a newly started durable node, because only the other nodes know whether its mark is
+// void. refreshOthers waits for at most half the timeout, which leaves the other half to the node's
+// own requests.
+func (g *Group) refreshOthers() {
+	since := clock.Now().Add(-node.InfoInterval)
+	var asked []*node.Node
+	g.await(g.cfg.Timeout/2, func() (all bool) {
+		all = true
+		for _, other := range g.Members.Load().Voters {
+			o := g.view.observed[other.Index]
+			lastHeard := max(o.askedAt.Mono(), o.failedAt.Mono())
+			if lastHeard > since.Mono() {
+				continue
+			}
+
+			all = false
+			if !slices.Contains(asked, other) {
+				asked = append(asked, other)
+				other.AskInfo()
+			}
+		}
+		return all
+	})
 }
 
 // AwaitVotingStatus blocks until it is known which nodes may vote, and reports whether this node must

@@ -2,12 +2,15 @@ package members
 
 import (
 	"errors"
+	"fmt"
+	"time"
 
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// This file explains why a server that is empty or superseded does not vote yet.
+// This file explains why a server does not vote. No decision depends on the wording.
 
 // These are causes of a node's error, for which waiting is not the remedy.
 var (
@@ -63,4 +66,48 @@ func (c *census) responsive() (nodes quorum.Set) {
 		}
 	})
 	return nodes
+}
+
+// newNodeError returns the error for a node that is new or has lost its data. If the node is being
+// set up, its restart wait is about to begin, and the error includes the length of the wait.
+func newNodeError(m *Layout, isBeingSetUp bool) *nodeerr.Error {
+	state := "new node: "
+	if m.Conf != nil {
+		state = "has lost its data: "
+	}
+	if !isBeingSetUp {
+		return &nodeerr.Error{Code: nodeerr.Waits, Text: state + "will not grant locks until all nodes have responded", Cause: ErrNeedsOthers}
+	}
+
+	text := state + fmt.Sprintf("will grant locks %v after the first request", schema.RestartWait(m.stored.MaxTTL).Round(time.Second))
+	if m.Conf == nil {
+		return &nodeerr.Error{Code: nodeerr.Waits, Text: text + " (" + schema.InitAdvice + ")", Cause: ErrNeedsClient}
+	}
+	return &nodeerr.Error{Code: nodeerr.Waits, Text: text}
+}
+
+// unlistedError returns the error for a server that is not in the configuration. Such a server is not
+// a voter, so a call sees this error only while the voters are changing. For example, a member that
+// has lost its data is unknown at this address until its ID is restored. The error is therefore not
+// permanent.
+func unlistedError(conf *Configuration) *nodeerr.Error {
+	return &nodeerr.Error{
+		Code: nodeerr.OtherConfiguration,
+		Text: fmt.Sprintf("not one of this deployment's nodes (%v): remove it from this client's addresses, or add it with redlock nodes set", conf),
+	}
+}
+
+// disputedError returns the error for nodes that store different configurations with the same number.
+func disputedError(conf *Configuration) *nodeerr.Error {
+	return &nodeerr.Error{
+		Code:      nodeerr.OtherConfiguration,
+		Cause:     ErrSeveralDeployments,
+		Permanent: true,
+		Text: fmt.Sprintf("the nodes store conflicting node lists (one is %v), because clients were started with different addresses: run redlock doctor",
+			conf),
+	}
+}
+
+func sameServerError(addr string) *nodeerr.Error {
+	return &nodeerr.Error{Code: nodeerr.WrongServer, Text: fmt.Sprintf("is the same server as %s, or a copy of it: each server can vote only once", addr)}
 }

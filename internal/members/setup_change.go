@@ -9,13 +9,12 @@ import (
 	"slices"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+
 	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/node/connection"
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
-
-	"github.com/redis/go-redis/v9"
-
 	"github.com/quorumlock/quorumlock/quorum"
 )
 

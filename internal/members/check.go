@@ -10,15 +10,14 @@ import (
 	"strings"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/clock"
 	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/node/connection"
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/parallel"
-
-	"github.com/redis/go-redis/v9"
-
-	"github.com/quorumlock/quorumlock/clock"
 	"github.com/quorumlock/quorumlock/quorum"
 )
 

@@ -7,8 +7,6 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/quorumlock/quorumlock/clock"
-	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 )
 
@@ -80,32 +78,6 @@ func (u unsaved) voids(i Info) bool {
 // errUnsaved excludes a node from voting until its void mark is removed and its restart wait has
 // started.
 var errUnsaved = &nodeerr.Error{Code: nodeerr.Waits, Text: "restarted with an old append-only file: will grant locks after a restart wait"}
-
-// refreshOthers waits until every voter has answered or failed within the last [node.InfoInterval]. It
-// is called for a newly started durable node, because only the other nodes know whether its mark is
-// void. refreshOthers waits for at most half the timeout, which leaves the other half to the node's
-// own requests.
-func (g *Group) refreshOthers() {
-	since := clock.Now().Add(-node.InfoInterval)
-	var asked []*node.Node
-	g.await(g.cfg.Timeout/2, func() (all bool) {
-		all = true
-		for _, other := range g.Members.Load().Voters {
-			o := g.view.observed[other.Index]
-			lastHeard := max(o.askedAt.Mono(), o.failedAt.Mono())
-			if lastHeard > since.Mono() {
-				continue
-			}
-
-			all = false
-			if !slices.Contains(asked, other) {
-				asked = append(asked, other)
-				other.AskInfo()
-			}
-		}
-		return all
-	})
-}
 
 // propagateUnsaved amends the decisions in two ways: every node must store the merged record of
 // which nodes have run without their append-only file, and a node with a void mark cannot vote.

@@ -8,10 +8,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
-
-	"github.com/redis/go-redis/v9"
 )
 
 //go:embed lua/settings.lua

@@ -5,8 +5,9 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 	"github.com/redis/go-redis/v9"
+
+	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 )
 
 // checkDurableNow returns an error if restarting the server right now could lose locks.

@@ -23,11 +23,6 @@ const (
 	samplesOfMember = 3 // used if the server's configuration lists other nodes
 )
 
-// cleanChecks is the number of consecutive passing checks that are disregarded after an address has
-// routed to multiple servers. The address is trusted again if the next check also passes. An address
-// that passed a check earlier needs only one passing check.
-const cleanChecks = 10
-
 // SeveralServers returns an error if the address in options routes to multiple servers, as a load
 // balancer does. info must have been read from own. The address has multiple servers if a new
 // connection reaches a different server while the given connection still reaches the first one. A
@@ -60,24 +55,9 @@ func (g *Group) SeveralServers(ctx context.Context, options *redis.Options, own 
 	return nil
 }
 
-// recordAddressCheck records the result of checking a node's address. several is non-nil if the
-// address routes to multiple servers. It returns the reason that the address cannot be trusted yet,
-// or nil.
+// recordAddressCheck calls [view.recordAddressCheck], and takes a step.
 func (g *Group) recordAddressCheck(index int, several *nodeerr.Error) (why *nodeerr.Error) {
-	g.reconcile(func() {
-		o := &g.view.observed[index]
-		switch {
-		case several != nil:
-			o.severalErr = several
-			o.checksLeft = cleanChecks
-		case o.passedCheck || o.checksLeft == 0:
-			o.severalErr = nil
-			o.passedCheck = true
-		default:
-			o.checksLeft--
-		}
-		why = o.severalErr
-	})
+	g.reconcile(func() { why = g.view.recordAddressCheck(index, several) })
 	return why
 }
 

@@ -28,6 +28,8 @@ type adapter struct {
 
 	isUnencrypted atomic.Bool // the latest connection lacks the TLS that the client wants; see dial_tls.go
 
+	steps stepLimiter // guarded by group.mu
+
 	// These fields are used only by the node's request queue goroutine.
 	refreshedFor string        // the last run ID that triggered [Group.refreshOthers]
 	explainedBy  clock.Instant // detection time of the pause that explained the last clock step
@@ -70,37 +72,22 @@ func (p *adapter) ReceiveInfo(info schema.Info, sent clock.Instant, dialed time.
 	p.group.setInfo(p, parse(info), sent, dialed)
 }
 
-// ReceiveServers learns the generations in a value of quorumlock:servers. It also updates the node's last info,
-// unless that is newer or comes from another server.
 func (p *adapter) ReceiveServers(value string) {
-	g, record := p.group, parseServersRecord(value)
+	g := p.group
 	g.reconcile(func() {
-		if !g.hasAdapter(p) {
-			return
-		}
-
-		o := &g.view.observed[p.index]
-		o.heard = record.Newest
-		if record.follows(o.info.servers) {
-			o.info.Servers = value
-			o.info.servers = record
-		} else if value != o.info.Servers {
-			p.node.AskInfo()
+		if g.hasAdapter(p) {
+			g.view.recordServers(p.index, value)
 		}
 	})
 }
 
-// InfoUnchanged treats the node's last info as if it had been requested at sent, so that it does not
-// become stale; see [view.markStale]. It ignores a recheck that is older than that info.
 func (p *adapter) InfoUnchanged(sent clock.Instant) {
 	g := p.group
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	o := &g.view.observed[p.index]
-	if g.hasAdapter(p) && sent.Mono() > o.askedAt.Mono() {
-		o.askedAt = sent
-		g.view.answeredAt = sent
+	if g.hasAdapter(p) {
+		g.view.recordUnchanged(p.index, sent)
 	}
 }
 

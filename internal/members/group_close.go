@@ -47,7 +47,7 @@ func (g *Group) markClosed() []observedState {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	g.view.closed = true
+	g.view.close()
 	if g.idleTimer != nil {
 		g.idleTimer.Stop()
 	}

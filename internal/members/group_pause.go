@@ -19,8 +19,7 @@ type pause struct {
 	noticed clock.Instant
 }
 
-// RecordClockStep stops the node from granting locks for one restart wait, because its keys may have
-// expired early (A2). It does not do so if the step is explained by a pause of this machine. It
+// RecordClockStep calls [view.recordClockStep], unless a pause of this machine explains the step. It
 // implements [node.Membership].
 func (p *adapter) RecordClockStep(step node.Span, since clock.Instant) {
 	g := p.group
@@ -29,7 +28,7 @@ func (p *adapter) RecordClockStep(step node.Span, since clock.Instant) {
 	}
 	g.reconcile(func() {
 		if g.hasAdapter(p) {
-			g.view.observed[p.index].steadyAt = clock.Now().Add(g.Members.Load().RestartWait())
+			g.view.recordClockStep(clock.Now(), p.index, g.Members.Load().RestartWait())
 		}
 	})
 }

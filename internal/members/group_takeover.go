@@ -47,7 +47,7 @@ func (l *stepLimiter) allows(now clock.Instant, dials int64) bool {
 
 // takeStepLocked makes a node take its step, either now or with its next rate-limited read.
 func (g *Group) takeStepLocked(p *adapter) {
-	if g.view.observed[p.index].steps.allows(clock.Now(), p.dials.Load()) {
+	if p.steps.allows(clock.Now(), p.dials.Load()) {
 		p.node.TakeStep()
 	} else {
 		p.node.AskInfo()
@@ -63,9 +63,9 @@ func (g *Group) staleWitnesses() (nodes quorum.Set) {
 		return 0
 	}
 
-	lastEmpty := g.view.trackEmpty()
+	lastLoss := g.view.lastLoss()
 	for i, o := range g.view.observed {
-		if o.askedAt.Mono() < lastEmpty.Mono() {
+		if o.askedAt.Mono() < lastLoss.Mono() {
 			nodes = nodes.With(i)
 		}
 	}

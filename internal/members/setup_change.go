@@ -25,7 +25,7 @@ import (
 // Adopt makes conf the group's configuration, if conf is newer. The group then writes conf to the
 // nodes in the same way as any client that has discovered a newer configuration.
 func (g *Group) Adopt(conf *Configuration) {
-	g.reconcile(func() { g.view.proposed = conf })
+	g.reconcile(func() { g.view.propose(conf) })
 }
 
 // Differs reports whether any node or setting would change if c and the settings present were

@@ -117,7 +117,7 @@ func (g *Group) ensureConfiguration(ctx context.Context) {
 	}
 
 	g.Check(ctx) // Read the nodes' IDs.
-	g.reconcile(func() { g.view.proposed = firstConfiguration(g.view.observed, true) })
+	g.reconcile(func() { g.view.propose(firstConfiguration(g.view.observed, true)) })
 	g.Check(ctx) // Store the configuration.
 }
 

@@ -1,6 +1,7 @@
 package members
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/redis/go-redis/v9"
@@ -11,8 +12,7 @@ import (
 )
 
 // A view is all that a client has learned about the nodes. Its methods do no I/O and read no clock. They
-// take the time as an argument, and return what the [Group] must do. Between steps, the Group also records
-// failures, dials and address checks in it.
+// take the time as an argument, and return what the [Group] must do. Only they write its fields.
 type view struct {
 	// These fields never change.
 	given    []*redis.Options
@@ -101,16 +101,17 @@ func (v *view) step(now clock.Instant, m *Layout) outcome {
 // node is empty, markStale therefore refreshes the stale replies. It also does so while clients
 // with another number of nodes compete to set up the deployment; see [census.overridesBootstrap].
 func (v *view) markStale(now clock.Instant, m *Layout) {
-	lastEmpty := v.trackEmpty()
+	v.markLosses()
+	lastLoss := v.lastLoss()
 
 	hasOtherNodeCount := func(o observedState) bool { return o.info.Meta != "" && o.info.Settings.Nodes != v.settings.Nodes }
 	competingBootstrap := m.Conf == nil && slices.ContainsFunc(v.observed, hasOtherNodeCount)
-	needsSetup := lastEmpty != (clock.Instant{}) || competingBootstrap
+	needsSetup := lastLoss != (clock.Instant{}) || competingBootstrap
 
 	for i := range v.observed {
 		o := &v.observed[i]
 		// The order matters only if there is a configuration to restore to an empty node.
-		predatesLoss := m.Conf != nil && o.askedAt.Mono() < lastEmpty.Mono()
+		predatesLoss := m.Conf != nil && o.askedAt.Mono() < lastLoss.Mono()
 		o.stale = now.Sub(o.askedAt) > m.maxInfoAge() || predatesLoss
 
 		hasStaleReply := !o.removed && o.stale && o.info.Answered()
@@ -120,22 +121,26 @@ func (v *view) markStale(now clock.Instant, m *Layout) {
 	}
 }
 
-// trackEmpty updates each node's emptySince. It returns the latest one, or zero if no node is empty.
-// A superseded server counts as empty once nothing else keeps it from taking over.
-func (v *view) trackEmpty() (latest clock.Instant) {
+// markLosses records when each server was first seen without its member's data. A superseded server counts once
+// nothing else keeps it from taking over again.
+func (v *view) markLosses() {
 	for i := range v.observed {
 		o := &v.observed[i]
 		rejoins := o.isSuperseded() && o.rereadsLeft() == 0 && !o.mustFinishWait()
-		if o.removed || !(o.info.IsEmpty() || rejoins) {
-			o.emptySince = clock.Instant{}
-			continue
+		hasLoss := !o.removed && (o.info.IsEmpty() || rejoins)
+		if hasLoss {
+			o.lossSeenAt = cmp.Or(o.lossSeenAt, o.askedAt)
+		} else {
+			o.lossSeenAt = clock.Instant{}
 		}
+	}
+}
 
-		if o.emptySince == (clock.Instant{}) {
-			o.emptySince = o.askedAt
-		}
-		if o.emptySince.Mono() > latest.Mono() {
-			latest = o.emptySince
+// lastLoss returns the latest time that [view.markLosses] has recorded, or zero if there is none.
+func (v *view) lastLoss() (latest clock.Instant) {
+	for _, o := range v.observed {
+		if o.lossSeenAt.Mono() > latest.Mono() {
+			latest = o.lossSeenAt
 		}
 	}
 	return latest

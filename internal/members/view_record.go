@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
+	"github.com/quorumlock/quorumlock/quorum"
 )
 
 // This file records observations in a [view]. The next step draws the conclusions.
@@ -49,3 +51,90 @@ func (v *view) recordInfo(now clock.Instant, conf *Configuration, r report) {
 	}
 	v.responded = v.responded.With(r.index)
 }
+
+// recordUnchanged treats a node's last info as if it had been requested at sent, so that it does not become
+// stale. It ignores a recheck that is older than that info.
+func (v *view) recordUnchanged(index int, sent clock.Instant) {
+	if o := &v.observed[index]; sent.Mono() > o.askedAt.Mono() {
+		o.askedAt = sent
+		v.answeredAt = sent
+	}
+}
+
+// recordServers records a value of quorumlock:servers that has arrived with a vote. It also updates the node's
+// last info, unless that is newer or comes from another server.
+func (v *view) recordServers(index int, value string) {
+	o, record := &v.observed[index], parseServersRecord(value)
+	o.heard = record.Newest
+	if record.follows(o.info.servers) {
+		o.info.Servers = value
+		o.info.servers = record
+	} else if value != o.info.Servers {
+		v.emit(askInfo, index)
+	}
+}
+
+// recordFailure records that a node is unavailable. It keeps its last info.
+func (v *view) recordFailure(now clock.Instant, index int) {
+	v.responded = v.responded.With(index)
+	v.observed[index].failedAt = now
+}
+
+// recordClockStep keeps a node from granting locks for one restart wait, because its keys may have expired early (A2).
+func (v *view) recordClockStep(now clock.Instant, index int, restartWait time.Duration) {
+	v.observed[index].steadyAt = now.Add(restartWait)
+}
+
+// cleanChecks is the number of consecutive passing checks that are disregarded after an address has
+// routed to multiple servers. The address is trusted again if the next check also passes. An address
+// that passed a check earlier needs only one passing check.
+const cleanChecks = 10
+
+// recordAddressCheck records the result of [Group.SeveralServers]. It returns the reason that the address cannot
+// be trusted yet, or nil.
+func (v *view) recordAddressCheck(index int, several *nodeerr.Error) *nodeerr.Error {
+	o := &v.observed[index]
+	switch {
+	case several != nil:
+		o.severalErr = several
+		o.checksLeft = cleanChecks
+	case o.passedCheck || o.checksLeft == 0:
+		o.severalErr = nil
+		o.passedCheck = true
+	default:
+		o.checksLeft--
+	}
+	return o.severalErr
+}
+
+// admitConnection reports whether a node may use a new connection, and if so, records whether that is a fallback.
+// A node has several connections, and each may stay with its server long after a later dial has reached another, so
+// a fallback is never forgotten.
+func (v *view) admitConnection(index int, isFallback bool) bool {
+	o := &v.observed[index]
+	if isFallback && o.isPinned {
+		return false
+	}
+
+	o.isFallingBack = isFallback
+	o.hasFallenBack = o.hasFallenBack || isFallback
+	return true
+}
+
+// pin implements [Group.Pin].
+func (v *view) pin(alsoGiven quorum.Set) (pinned quorum.Set) {
+	for i := range v.observed {
+		o := &v.observed[i]
+		if isGiven := o.given || alsoGiven.Has(i); isGiven && !o.hasFallenBack {
+			o.isPinned = true
+			pinned = pinned.With(i)
+		}
+	}
+	return pinned
+}
+
+// propose records a configuration that comes from an operator rather than from a node.
+func (v *view) propose(conf *Configuration) { v.proposed = conf }
+
+// close keeps the layout from changing.
+func (v *view) close() { v.closed = true }

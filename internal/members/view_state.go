@@ -26,7 +26,7 @@ type observedState struct {
 	askedAt     clock.Instant  // when info was requested
 	failedAt    clock.Instant  // when the node was last unavailable
 	steadyAt    clock.Instant  // when the node may grant locks again after a clock step
-	emptySince  clock.Instant  // when the node was first seen without settings; zero if it has settings
+	lossSeenAt  clock.Instant  // when the node was first seen without settings; zero if it has settings
 	stale       bool           // info is too old to rule out a newer configuration; see [view.markStale]
 
 	hasFallenBack bool // some connection has been opened to another of the node's addresses
@@ -42,7 +42,6 @@ type observedState struct {
 	outdatedAt clock.Instant // when isOutdated was set
 	isStuck    bool          // see [view.markStuck]
 	heard      Generations   // those that last arrived with a vote
-	steps      stepLimiter
 }
 
 // isSingleServer reports whether checks have shown that the address routes to a single server.

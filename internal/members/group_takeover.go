@@ -55,7 +55,7 @@ func (g *Group) takeStepLocked(p *adapter) {
 }
 
 // staleWitnesses returns the nodes that must reply again before a takeover can be announced, because their
-// last replies predate the loss; see [view.markStale].
+// last replies predate the loss; see [view.markStaleInfo].
 func (g *Group) staleWitnesses() (nodes quorum.Set) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -78,7 +78,7 @@ func (g *Group) awaitTakeovers() {
 	g.await(2*g.cfg.Timeout, func() bool {
 		isBusy := func(n *node.Node) bool {
 			o := g.view.observed[n.Index]
-			isAwaited := !g.view.responded.Has(n.Index) || n.VotingStatus().HasStep() || o.stale
+			isAwaited := !g.view.responded.Has(n.Index) || n.VotingStatus().HasStep() || o.hasStaleInfo
 			return isAwaited && !o.hasFailed()
 		}
 		isEmpty := func(o observedState) bool { return o.info.IsEmpty() }

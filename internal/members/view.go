@@ -12,7 +12,8 @@ import (
 )
 
 // A view is all that a client has learned about the nodes. Its methods do no I/O and read no clock. They
-// take the time as an argument, and return what the [Group] must do. Only they write its fields.
+// take the time as an argument, and return what the [Group] must do. Only they write its fields. Apart from the
+// random ID that it offers a new node, a step's result depends only on the view and the step's arguments.
 type view struct {
 	// These fields never change.
 	given    []*redis.Options
@@ -28,6 +29,39 @@ type view struct {
 	closed      bool            // the layout may no longer change
 
 	effects []effect // for the next outcome
+}
+
+// start sets up the view of a client that knows only the given nodes.
+func (v *view) start(given []*redis.Options, settings schema.Settings, plain bool) outcome {
+	*v = view{given: given, settings: settings, plain: plain, generations: new(Generations)}
+	for _, options := range given {
+		i := v.addNode(options)
+		v.observed[i].given = true
+	}
+
+	first := &Layout{Rule: quorum.Majority(len(given)), MaxTTL: settings.MaxTTL, stored: settings}
+	return outcome{layout: first, effects: v.takeEffects()}
+}
+
+// step draws all conclusions from what the nodes have reported. layout is the result of the previous step.
+//
+// Each stage uses the results of those before it. The first one also uses the conclusions of the previous step, so a
+// second step can conclude more than the first, even without news.
+func (v *view) step(now clock.Instant, layout *Layout) outcome {
+	// Which configuration is the newest, which node is which member, and which settings apply?
+	layout = v.reconfigure(now, layout)
+	layout = v.followSettings(layout)
+
+	// Which servers have been replaced, and which replies are too old to prove anything?
+	v.followGenerations(now, layout)
+	v.markReassignable(now, layout)
+	v.markLosses()
+	v.markStaleInfo(now, layout)
+
+	// Who votes, and what must each node store?
+	decisions, votingKnown := decide(v.observed, layout, v.settings)
+	v.propagateUnsaved(layout, decisions)
+	return outcome{layout, v.takeEffects(), decisions, votingKnown}
 }
 
 // outcome is the result of a step.
@@ -63,64 +97,6 @@ func (v *view) takeEffects() (effects []effect) {
 	return effects
 }
 
-// start sets up the view of a client that knows only the given nodes.
-func (v *view) start(given []*redis.Options, settings schema.Settings, plain bool) outcome {
-	*v = view{given: given, settings: settings, plain: plain, generations: new(Generations)}
-	for _, options := range given {
-		i := v.addNode(options)
-		v.observed[i].given = true
-	}
-
-	first := &Layout{Rule: quorum.Majority(len(given)), MaxTTL: settings.MaxTTL, stored: settings}
-	return outcome{layout: first, effects: v.takeEffects()}
-}
-
-// step draws all conclusions from what the nodes have reported. Each stage uses the results of those before it.
-//
-// The first stage also uses isOutdated and isStuck from the previous step, so a second step can conclude more
-// than the first, even without news.
-func (v *view) step(now clock.Instant, m *Layout) outcome {
-	m = v.reconfigure(now, m)   // Which configuration is the newest, and which node is which member? view_follow.go
-	m = v.followSettings(m)     // Which MaxTTL and Replicas apply? view_follow.go
-	v.followGenerations(now, m) // Which servers have been replaced? view_generations.go
-	v.markStuck(now, m)         // Which of those cannot take over again? view_generations.go
-	v.markStale(now, m)         // Which replies are too old to prove anything?
-
-	decisions, votingKnown := decide(v.observed, m, v.settings) // Who votes, and what must each node store? view_decide.go
-	v.propagateUnsaved(m, decisions)                            // Whose durable mark is void? view_unsaved.go
-	return outcome{m, v.takeEffects(), decisions, votingKnown}
-}
-
-// markStale marks the replies that cannot prove that the configuration is the newest one. A
-// reply is stale if it is older than half of MaxTTL; a configuration change always takes
-// longer than that. A reply is also stale if it was requested before some node was first seen
-// empty, because the server that lost its data may be the one that sent the reply, reached at
-// another address.
-//
-// The configuration is restored to an empty node only with such proof from a majority. While any
-// node is empty, markStale therefore refreshes the stale replies. It also does so while clients
-// with another number of nodes compete to set up the deployment; see [census.overridesBootstrap].
-func (v *view) markStale(now clock.Instant, m *Layout) {
-	v.markLosses()
-	lastLoss := v.lastLoss()
-
-	hasOtherNodeCount := func(o observedState) bool { return o.info.Meta != "" && o.info.Settings.Nodes != v.settings.Nodes }
-	competingBootstrap := m.Conf == nil && slices.ContainsFunc(v.observed, hasOtherNodeCount)
-	needsSetup := lastLoss != (clock.Instant{}) || competingBootstrap
-
-	for i := range v.observed {
-		o := &v.observed[i]
-		// The order matters only if there is a configuration to restore to an empty node.
-		predatesLoss := m.Conf != nil && o.askedAt.Mono() < lastLoss.Mono()
-		o.stale = now.Sub(o.askedAt) > m.maxInfoAge() || predatesLoss
-
-		hasStaleReply := !o.removed && o.stale && o.info.Answered()
-		if needsSetup && hasStaleReply {
-			v.emit(askInfo, i)
-		}
-	}
-}
-
 // markLosses records when each server was first seen without its member's data. A superseded server counts once
 // nothing else keeps it from taking over again.
 func (v *view) markLosses() {
@@ -144,4 +120,31 @@ func (v *view) lastLoss() (latest clock.Instant) {
 		}
 	}
 	return latest
+}
+
+// markStaleInfo marks the infos that cannot prove that the configuration is the newest one. An info is
+// stale if it is older than half of MaxTTL; a configuration change always takes longer than that. It is
+// also stale if it was requested before the last loss was seen, because the server that lost its data
+// may be the one that sent the info, reached at another address.
+//
+// The configuration is restored to an empty node only with such proof from a majority. While any
+// node is empty, markStaleInfo therefore asks for the stale infos again. It also does so while clients
+// with another number of nodes compete to set up the deployment; see [census.overridesBootstrap].
+func (v *view) markStaleInfo(now clock.Instant, layout *Layout) {
+	lastLoss := v.lastLoss()
+	hasOtherNodeCount := func(o observedState) bool { return o.info.Meta != "" && o.info.Settings.Nodes != v.settings.Nodes }
+	competingBootstrap := layout.Conf == nil && slices.ContainsFunc(v.observed, hasOtherNodeCount)
+	needsSetup := lastLoss != (clock.Instant{}) || competingBootstrap
+
+	for i := range v.observed {
+		o := &v.observed[i]
+		// The order matters only if there is a configuration to restore to an empty node.
+		predatesLoss := layout.Conf != nil && o.askedAt.Mono() < lastLoss.Mono()
+		o.hasStaleInfo = now.Sub(o.askedAt) > layout.maxInfoAge() || predatesLoss
+
+		hasStaleReply := !o.removed && o.hasStaleInfo && o.info.Answered()
+		if needsSetup && hasStaleReply {
+			v.emit(askInfo, i)
+		}
+	}
 }

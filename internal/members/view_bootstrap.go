@@ -16,18 +16,18 @@ import (
 // decisionWithoutConf bootstraps new nodes in two phases. Each node is first marked as
 // bootstrapping, and votes only after a client has seen the same settings on all nodes. Clients
 // that were given different numbers of nodes thus cannot both reach a majority.
-func (c *census) decisionWithoutConf(i Info, empty bool) (result decision) {
+func (c *census) decisionWithoutConf(i Info, needsSetup bool) (result decision) {
 	switch {
-	case empty:
-		result.excluded = newNodeError(c.members, true)
+	case needsSetup:
+		result.excluded = newNodeError(c.layout, true)
 		result.update = schema.Update{Settings: true, From: i.Nodes, Nodes: bootstrapValue(cmp.Or(i.ID, rand.Text()), c.settings.Nodes)}
 	case i.isBootstrapping():
-		result.excluded = newNodeError(c.members, false)
+		result.excluded = newNodeError(c.layout, false)
 		// The node is excluded either way, but this error tells the user how much of the wait is left.
 		if wait := i.RestartWait(); wait > 0 {
 			result.excluded = schema.WaitError(wait, false)
 		}
-		if c.answered != c.members.Rule.Members() {
+		if c.answered != c.layout.Rule.Members() {
 			result.excluded.Cause = ErrNeedsOthers
 		}
 		if c.agreed() { // The second phase: storing the bare ID removes the mark.

@@ -63,7 +63,7 @@ func parseDatabases(text string) (all []database) {
 // wrongDatabase returns an error if a server needs to be set up or to take over, but its node is in another database.
 func (c *census) wrongDatabase(i int) *nodeerr.Error {
 	o := c.observed[i]
-	looksNew := c.members.Conf == nil && o.info.IsEmpty()
+	looksNew := c.layout.Conf == nil && o.info.IsEmpty()
 	for _, d := range o.info.databases {
 		switch {
 		case o.mustYieldTo(d):

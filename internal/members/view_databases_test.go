@@ -42,7 +42,8 @@ func TestMustYieldTo(t *testing.T) {
 		"superseded by a younger database":     {server("a", "1/x", 1), server("a", "2/x", 2), false},
 		"the node itself, beside an older one": {server("a", "2/x", 2), server("a", "", 0), false},
 	} {
-		o := observedState{info: c.own, memberID: "a", isOutdated: c.own.generation() == "1/x"}
+		o := nodeAt("", c.own).standingFor("a")
+		o.hasOldGeneration = c.own.generation() == "1/x"
 		o.newest = "2/x"
 		if got := o.mustYieldTo(database{2, c.other}); got != c.want {
 			t.Errorf("%s: got %t, want %t", name, got, c.want)

@@ -9,8 +9,7 @@ import (
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// This file decides whether each node's votes count, and what the node must store (R6, R10). It does
-// no I/O.
+// This file decides whether each node's votes count, and what the node must store (R6, R10).
 
 // decision is the output of [decide] for one node.
 type decision struct {
@@ -24,15 +23,14 @@ type decision struct {
 	rereads      int  // see [observedState.rereadsLeft]
 }
 
-// decide determines whether each node's votes count and what the node must store. m is the current
-// configuration, and s holds the client's settings. votingKnown is false if an outstanding reply
-// could still change a decision.
+// decide determines whether each node's votes count and what the node must store. s holds the client's
+// settings. votingKnown is false if an outstanding reply could still change a decision.
 //
 // decide first classifies each server individually, and then compares the servers that may belong to
 // this deployment. They must agree on one configuration or, if there is none yet, on the number of
 // nodes. Otherwise two clients could count different majorities and both hold the same key.
-func decide(observed []observedState, m *Layout, s schema.Settings) (decisions []decision, votingKnown bool) {
-	c := census{observed: observed, members: m, settings: s}
+func decide(observed []observedState, layout *Layout, s schema.Settings) (decisions []decision, votingKnown bool) {
+	c := census{observed: observed, layout: layout, settings: s}
 	decisions = c.decideLists()
 	c.decideTakeovers(decisions)
 	for i, o := range observed {
@@ -41,20 +39,20 @@ func decide(observed []observedState, m *Layout, s schema.Settings) (decisions [
 
 	// A missing reply matters mainly to an empty node, which waits for proof that there is no newer
 	// configuration.
-	allAnswered := c.answered == m.Rule.Members()
-	hasIntactMajority := c.empty == 0 && m.Rule.Won(c.answered)
+	allAnswered := c.answered == layout.Rule.Members()
+	hasIntactMajority := c.needSetup == 0 && layout.Rule.Won(c.answered)
 	return decisions, allAnswered || hasIntactMajority || c.isNewest
 }
 
 // census holds what [decide] has determined about the servers as a whole.
 type census struct {
 	observed []observedState
-	members  *Layout
+	layout   *Layout
 	settings schema.Settings // the client's settings
 
-	answered quorum.Set // the servers that replied and may be nodes of this deployment
-	empty    quorum.Set // the subset that needs setup because it is new, has lost its data or is superseded
-	disputed quorum.Set // the subset that lists different members under the same configuration number
+	answered  quorum.Set // the servers that replied and may be nodes of this deployment
+	needSetup quorum.Set // the subset that is empty, has an ID other than its member's, or is superseded
+	disputed  quorum.Set // the subset that lists different members under the same configuration number
 	// countMismatch is the error from a node that has no configuration and was set up for a different
 	// number of nodes. The clients that set it up use a different majority, which may not overlap with
 	// this client's. No vote counts while countMismatch is set.
@@ -83,7 +81,7 @@ func (c *census) decideLists() []decision {
 // configuration than this client.
 func (c *census) classify(i int) *nodeerr.Error {
 	o := c.observed[i]
-	conf := c.members.Conf
+	conf := c.layout.Conf
 	if o.removed {
 		return nodeerr.ErrListChanged
 	}
@@ -96,7 +94,7 @@ func (c *census) classify(i int) *nodeerr.Error {
 
 	if conf == nil && c.overridesBootstrap(o.info) { // Treat the node as new, so that it is set up again.
 		c.answered = c.answered.With(i)
-		c.empty = c.empty.With(i)
+		c.needSetup = c.needSetup.With(i)
 		return nil
 	}
 
@@ -123,7 +121,7 @@ func (c *census) classify(i int) *nodeerr.Error {
 	case sameNumber && !o.info.Conf.Same(conf):
 		c.disputed = c.disputed.With(i)
 	case o.info.Meta == "" || replacesNode || o.isSuperseded():
-		c.empty = c.empty.With(i)
+		c.needSetup = c.needSetup.With(i)
 	}
 	return nil
 }
@@ -132,7 +130,7 @@ func (c *census) classify(i int) *nodeerr.Error {
 // another address.
 func (c *census) wrongServer(i int) *nodeerr.Error {
 	o := c.observed[i]
-	conf := c.members.Conf
+	conf := c.layout.Conf
 	if conf != nil && o.memberID == "" {
 		return unlistedError(conf)
 	}
@@ -152,7 +150,7 @@ func (c *census) wrongServer(i int) *nodeerr.Error {
 		if votes && o.isSameServer(other) {
 			why := sameServerError(other.addr)
 			// After a node loses its data or is replaced, its host name may resolve to the wrong server for a while.
-			why.Permanent = conf == nil || (o.info.Meta != "" && !o.isOutdated)
+			why.Permanent = conf == nil || (o.info.Meta != "" && !o.hasOldGeneration)
 			return why
 		}
 	}
@@ -162,8 +160,8 @@ func (c *census) wrongServer(i int) *nodeerr.Error {
 // chooseConf picks the configuration that all nodes should store, and determines whether a newer
 // configuration can exist. It sets c.conf, c.text and c.isNewest.
 func (c *census) chooseConf() {
-	rule := c.members.Rule
-	c.conf = c.members.Conf
+	rule := c.layout.Rule
+	c.conf = c.layout.Conf
 	if c.conf == nil && c.agreed() { // These nodes are new, or were set up by a version without configurations.
 		c.conf = firstConfiguration(c.observed, false)
 	}
@@ -173,7 +171,7 @@ func (c *census) chooseConf() {
 
 	var recent quorum.Set
 	c.answered.Each(func(i int) {
-		if !c.observed[i].stale {
+		if !c.observed[i].hasStaleInfo {
 			recent = recent.With(i)
 		}
 	})
@@ -181,38 +179,38 @@ func (c *census) chooseConf() {
 	// A newer configuration would be stored on a majority. It would therefore appear in the recent
 	// replies of all nodes, or in those of any majority that still has its data.
 	undisputed := c.conf != nil && c.disputed == 0
-	provenByMajority := undisputed && rule.Won(recent&^c.empty)
+	provenByMajority := undisputed && rule.Won(recent&^c.needSetup)
 	c.isNewest = recent == rule.Members() || provenByMajority
 }
 
 // agreed reports whether all nodes have replied and store the client's settings.
-func (c *census) agreed() bool { return c.answered == c.members.Rule.Members() && c.empty == 0 }
+func (c *census) agreed() bool { return c.answered == c.layout.Rule.Members() && c.needSetup == 0 }
 
 // decisionOn returns the decision for a server that classify has added to the census.
 func (c *census) decisionOn(i int) decision {
 	o := c.observed[i]
-	empty := c.empty.Has(i)
+	needsSetup := c.needSetup.Has(i)
 	switch {
 	case c.countMismatch != nil:
 		return decision{excluded: c.countMismatch}
 	case c.disputed != 0:
 		return decision{excluded: disputedError(c.conf)}
-	case empty && !c.isNewest: // It must not be given a superseded configuration.
-		return decision{excluded: newNodeError(c.members, false)}
+	case needsSetup && !c.isNewest: // It must not be given an older configuration.
+		return decision{excluded: newNodeError(c.layout, false)}
 	case c.conf == nil:
-		return c.decisionWithoutConf(o.info, empty)
+		return c.decisionWithoutConf(o.info, needsSetup)
 	}
 
 	var result decision
 	id := cmp.Or(o.memberID, o.info.ID) // memberID is empty until the group has a configuration.
 	needsConf := id != o.info.ID || !c.conf.Same(o.info.Conf)
 	needsAddrs := o.mayLearnAddrs() && o.info.Nodes != id+" "+c.text
-	if empty || needsConf || needsAddrs { // A node that has lost only its meta key is empty, but has the list.
+	if needsSetup || needsConf || needsAddrs { // A node that has lost only its meta key is empty, but has the list.
 		newSettings := o.info.Conf.number() != c.conf.Number && len(c.conf.Settings) > 0
-		result.update = schema.Update{Settings: empty || newSettings, From: o.info.Nodes, Nodes: id + " " + c.textFor(o)}
+		result.update = schema.Update{Settings: needsSetup || newSettings, From: o.info.Nodes, Nodes: id + " " + c.textFor(o)}
 	}
-	if empty || id != o.info.ID { // It must store its settings and ID before it votes.
-		result.excluded = newNodeError(c.members, true)
+	if needsSetup || id != o.info.ID { // It must store its settings and ID before it votes.
+		result.excluded = newNodeError(c.layout, true)
 	}
 	return result
 }

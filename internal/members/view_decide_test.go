@@ -17,6 +17,19 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
+// nodeAt returns a node that has reported info, and whose address leads to a single server.
+func nodeAt(addr string, info Info) (o observedState) {
+	o.addr = addr
+	o.info = info
+	o.passedCheck = true
+	return o
+}
+
+func (o observedState) standingFor(memberID string) observedState {
+	o.memberID = memberID
+	return o
+}
+
 // A client adopts the newest list that any node has, and propagates it. A node that has lost its data
 // receives the list only if a majority vouches for it or all nodes respond, because otherwise a newer
 // list may have been lost too.
@@ -54,8 +67,8 @@ func TestDecide(t *testing.T) {
 	} {
 		observed, m := []observedState(nil), &Layout{}
 		for _, n := range strings.Fields(nodes) {
-			o := observedState{addr: n[:1], passedCheck: true, stale: len(n) > 2,
-				info: Info{Info: schema.Info{Clock: 1, Run: n[:1], Meta: "set", Settings: s, ID: n[:1]}, Conf: lists[n[1]]}}
+			o := nodeAt(n[:1], Info{Info: schema.Info{Clock: 1, Run: n[:1], Meta: "set", Settings: s, ID: n[:1]}, Conf: lists[n[1]]})
+			o.hasStaleInfo = len(n) > 2
 			switch n[1] {
 			case '-':
 				o.info = Info{Info: schema.Info{Clock: 1, Run: n[:1]}}
@@ -81,7 +94,7 @@ func TestDecide(t *testing.T) {
 			}
 		}
 		m.Rule = quorum.Majorities(rule, 0)
-		c := census{observed: observed, members: m, settings: s}
+		c := census{observed: observed, layout: m, settings: s}
 		for i, o := range c.decideLists() {
 			// A call that began while the server was a voter must ask again.
 			if o.excluded != nil && o.excluded.Permanent && !rule.Has(i) {
@@ -112,7 +125,7 @@ func TestServersWithTheSameDataVoteOnce(t *testing.T) {
 		var observed []observedState
 		for i, addr := range []string{"a", "b", "c"} {
 			info := schema.Info{Clock: 1, Run: addr, Meta: "set", Settings: settings, ID: ids[i : i+1]}
-			observed = append(observed, observedState{addr: addr, passedCheck: true, info: Info{Info: info}})
+			observed = append(observed, nodeAt(addr, Info{Info: info}))
 		}
 
 		decisions, _ := decide(observed, &Layout{Rule: quorum.Majorities(quorum.All(3), 0)}, settings)
@@ -155,8 +168,9 @@ func TestLocalAddresses(t *testing.T) {
 	list := &Configuration{Number: 1, Nodes: []Member{{ID: "a"}}}
 	for _, step := range [][2]string{{access.FailoverAddr, access.FailoverAddr}, {"[::1]:6379", access.FailoverAddr + " [::1]:6379"},
 		{"a:6379", "a:6379"}, {access.FailoverAddr, "a:6379"}, {"127.0.0.1:6379", "a:6379"}} {
-		list = parseConfiguration("a " +
-			list.encode([]observedState{{addr: step[0], given: true, passedCheck: true, info: Info{Info: schema.Info{ID: "a", Clock: 1}, Conf: list}}}))
+		o := nodeAt(step[0], Info{Info: schema.Info{ID: "a", Clock: 1}, Conf: list})
+		o.given = true
+		list = parseConfiguration("a " + list.encode([]observedState{o}))
 		if got := strings.Join(list.Nodes[0].Addrs, " "); got != step[1] {
 			t.Errorf("by %s: got %q, want %q", step[0], got, step[1])
 		}
@@ -206,7 +220,8 @@ func TestNamesForTheList(t *testing.T) {
 		list := &Configuration{Number: 1, Nodes: []Member{{"a", []string{"a:6379"}}, {"b", []string{"b:6379"}}}}
 		var observed []observedState
 		for i, id := range strings.Fields(ids) {
-			o := observedState{addr: string("ab"[i]) + ".example:6379", given: true, passedCheck: true, info: Info{Info: schema.Info{ID: id, Clock: 1}}}
+			o := nodeAt(string("ab"[i])+".example:6379", Info{Info: schema.Info{ID: id, Clock: 1}})
+			o.given = true
 			if id == "?" {
 				o.info = Info{}
 			}

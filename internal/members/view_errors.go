@@ -37,9 +37,9 @@ var (
 func (c *census) whyExcluded(i int) *nodeerr.Error {
 	o := c.observed[i]
 
-	// A stuck server is reported as the wrong server even after it has been assigned to another member, so that the
-	// client tries that member's other addresses.
-	isBehind := o.isSuperseded() || o.isStuck
+	// A reassignable server is reported as the wrong server even after it has been assigned to another member,
+	// so that the client tries that member's other addresses.
+	isBehind := o.isSuperseded() || o.isReassignable
 	isStillThere := o.sighting != unseen // It has answered since the client learned of the newest generation.
 	needsMoreNodes := !c.canAnnounceTo(c.responsive())
 
@@ -51,11 +51,11 @@ func (c *census) whyExcluded(i int) *nodeerr.Error {
 	case o.isSuperseded():
 		return errSuperseded
 	case !c.isNewest:
-		return newNodeError(c.members, false)
+		return newNodeError(c.layout, false)
 	case !c.canAnnounceTo(c.writable().With(i)):
 		return errAwaitsWrites
 	}
-	return newNodeError(c.members, true)
+	return newNodeError(c.layout, true)
 }
 
 // responsive returns the nodes that have answered, and have not failed since.
@@ -70,17 +70,17 @@ func (c *census) responsive() (nodes quorum.Set) {
 
 // newNodeError returns the error for a node that is new or has lost its data. If the node is being
 // set up, its restart wait is about to begin, and the error includes the length of the wait.
-func newNodeError(m *Layout, isBeingSetUp bool) *nodeerr.Error {
+func newNodeError(layout *Layout, isBeingSetUp bool) *nodeerr.Error {
 	state := "new node: "
-	if m.Conf != nil {
+	if layout.Conf != nil {
 		state = "has lost its data: "
 	}
 	if !isBeingSetUp {
 		return &nodeerr.Error{Code: nodeerr.Waits, Text: state + "will not grant locks until all nodes have responded", Cause: ErrNeedsOthers}
 	}
 
-	text := state + fmt.Sprintf("will grant locks %v after the first request", schema.RestartWait(m.stored.MaxTTL).Round(time.Second))
-	if m.Conf == nil {
+	text := state + fmt.Sprintf("will grant locks %v after the first request", schema.RestartWait(layout.stored.MaxTTL).Round(time.Second))
+	if layout.Conf == nil {
 		return &nodeerr.Error{Code: nodeerr.Waits, Text: text + " (" + schema.InitAdvice + ")", Cause: ErrNeedsClient}
 	}
 	return &nodeerr.Error{Code: nodeerr.Waits, Text: text}

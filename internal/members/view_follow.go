@@ -12,32 +12,32 @@ import (
 // This file adopts the newest configuration and its settings (R10).
 
 // reconfigure adopts the newest configuration that any node has reported. It emits effects that open the nodes
-// that this client does not know yet, and close former members. It returns the new layout, or m if nothing has changed.
-func (v *view) reconfigure(now clock.Instant, m *Layout) *Layout {
-	conf := v.newestConf(now, m)
+// that this client does not know yet, and close former members. It returns the same layout if nothing has changed.
+func (v *view) reconfigure(now clock.Instant, layout *Layout) *Layout {
+	conf := v.newestConf(now, layout)
 	if conf == nil || !v.mayReconfigure() {
-		return m
+		return layout
 	}
 
-	next := v.layoutFor(now, conf, m)
+	next := v.layoutFor(now, conf, layout)
 	v.removeNonMembers()
 
 	// A reused index can leave the rule and the IDs as they were. The published nodes must not change in place.
 	hasOpened := slices.ContainsFunc(v.effects, func(e effect) bool { return e.kind == openNode })
-	sameNodes := next.Rule == m.Rule && !hasOpened && slices.Equal(next.ids, m.ids)
-	if conf == m.Conf && sameNodes {
-		return m
+	sameNodes := next.Rule == layout.Rule && !hasOpened && slices.Equal(next.ids, layout.ids)
+	if conf == layout.Conf && sameNodes {
+		return layout
 	}
 	return next
 }
 
 // newestConf returns the configuration that this client should follow, or nil if it knows of none.
-func (v *view) newestConf(now clock.Instant, m *Layout) *Configuration {
-	if successor := v.successor(now, m); successor != nil {
+func (v *view) newestConf(now clock.Instant, layout *Layout) *Configuration {
+	if successor := v.successor(now, layout); successor != nil {
 		return successor
 	}
 
-	conf := m.Conf
+	conf := layout.Conf
 	if v.proposed.number() > conf.number() {
 		conf = v.proposed
 	}
@@ -45,8 +45,8 @@ func (v *view) newestConf(now clock.Instant, m *Layout) *Configuration {
 		if o.info.Conf.number() <= conf.number() {
 			continue
 		}
-		sameDeployment := m.Conf.OtherDeployment(o.info) == nil
-		if m.Conf == nil {
+		sameDeployment := layout.Conf.OtherDeployment(o.info) == nil
+		if layout.Conf == nil {
 			sameDeployment = v.isMeant(o.info.Conf)
 		}
 		if sameDeployment && v.servesClient(o.info) {
@@ -75,14 +75,14 @@ func (v *view) isMeant(conf *Configuration) bool {
 	return own > others+unknown
 }
 
-// layoutFor returns the layout for conf, which follows m. It opens the nodes that are missing.
-func (v *view) layoutFor(now clock.Instant, conf *Configuration, m *Layout) *Layout {
+// layoutFor returns the next layout, for conf. It opens the nodes that are missing.
+func (v *view) layoutFor(now clock.Instant, conf *Configuration, layout *Layout) *Layout {
 	// If conf has no settings, keep the MaxTTL that followSettings has learned from the nodes.
 	own := v.settings
-	own.MaxTTL = m.stored.MaxTTL
-	next := &Layout{Conf: conf, Number: conf.Number, MaxTTL: cmp.Or(conf.MaxTTL(), m.MaxTTL), stored: conf.stored(own)}
+	own.MaxTTL = layout.stored.MaxTTL
+	next := &Layout{Conf: conf, Number: conf.Number, MaxTTL: cmp.Or(conf.MaxTTL(), layout.MaxTTL), stored: conf.stored(own)}
 
-	v.assign(next)
+	v.assign(conf)
 	next.oldHalf = v.nodesOf(conf.Nodes)
 	next.newHalf = v.nodesOf(conf.Next)
 	next.Rule = quorum.Majorities(next.oldHalf, next.newHalf)
@@ -90,7 +90,7 @@ func (v *view) layoutFor(now clock.Instant, conf *Configuration, m *Layout) *Lay
 	for i := range v.observed {
 		id := v.observed[i].memberID
 		next.ids = append(next.ids, id)
-		if id != m.ID(i) { // The addresses that the node has skipped were wrong only for its former member.
+		if id != layout.ID(i) { // The addresses that the node has skipped were wrong only for its former member.
 			v.emit(useOwnAddr, i)
 			if v.observed[i].hasFallenBack {
 				v.observed[i].reassignedAt = now.Mono()
@@ -98,6 +98,16 @@ func (v *view) layoutFor(now clock.Instant, conf *Configuration, m *Layout) *Lay
 		}
 	}
 	return next
+}
+
+// nodesOf returns the nodes that are assigned to members.
+func (v *view) nodesOf(members []Member) (nodes quorum.Set) {
+	for i, o := range v.observed {
+		if !o.removed && slices.ContainsFunc(members, func(member Member) bool { return member.ID == o.memberID }) {
+			nodes = nodes.With(i)
+		}
+	}
+	return nodes
 }
 
 // mayReconfigure reports whether the group's members may still change.
@@ -111,61 +121,61 @@ func (v *view) servesClient(i Info) bool {
 // successor returns the configuration of another deployment to which a majority of the nodes
 // now belongs, or nil. This happens when all nodes were replaced by empty servers at the same
 // addresses, and set up again, while this client was idle.
-func (v *view) successor(now clock.Instant, m *Layout) *Configuration {
+func (v *view) successor(now clock.Instant, layout *Layout) *Configuration {
 	// A load balancer may route to several deployments, so the client stays with its own as long as any
 	// of that deployment's nodes has replied within MaxTTL.
 	if now.Sub(v.answeredAt) <= v.settings.MaxTTL {
 		return nil
 	}
 
-	for i := range m.voterIndexes {
+	for i := range layout.voterIndexes {
 		conf := v.observed[i].info.Conf
 		var nodes quorum.Set
-		for other := range m.voterIndexes {
+		for other := range layout.voterIndexes {
 			info := v.observed[other].info
-			inThatDeployment := m.Conf.OtherDeployment(info) != nil && info.Conf.Same(conf)
+			inThatDeployment := layout.Conf.OtherDeployment(info) != nil && info.Conf.Same(conf)
 			if inThatDeployment && info.Refuses(v.settings) == nil {
 				nodes = nodes.With(other)
 			}
 		}
-		if m.Rule.Won(nodes) {
+		if layout.Rule.Won(nodes) {
 			return conf
 		}
 	}
 	return nil
 }
 
-// followSettings returns m updated with the MaxTTL and Replicas from its nodes' meta keys, if
+// followSettings returns layout updated with the MaxTTL and Replicas from its nodes' meta keys, if
 // its configuration has no settings. If the nodes disagree, it picks the safe value for each purpose:
 // the shortest MaxTTL for leases, the longest MaxTTL for restart waits, and the largest Replicas for
 // new nodes.
-func (v *view) followSettings(m *Layout) *Layout {
-	confHasSettings := m.Conf != nil && len(m.Conf.Settings) > 0
+func (v *view) followSettings(layout *Layout) *Layout {
+	confHasSettings := layout.Conf != nil && len(layout.Conf.Settings) > 0
 	if v.plain || confHasSettings {
-		return m
+		return layout
 	}
 
 	var all []time.Duration
 	// Replicas is never lowered here, because it is unsafe to set up an empty node with too few replicas (A7).
-	replicas := m.stored.Replicas
-	for index := range m.voterIndexes {
+	replicas := layout.stored.Replicas
+	for index := range layout.voterIndexes {
 		i := v.observed[index].info
-		upToDate := i.Meta != "" && i.Conf.Same(m.Conf)
+		upToDate := i.Meta != "" && i.Conf.Same(layout.Conf)
 		if upToDate && v.servesClient(i) {
 			all = append(all, i.Settings.MaxTTL)
 			replicas = max(replicas, i.Settings.Replicas)
 		}
 	}
 	if all == nil {
-		return m
+		return layout
 	}
 
-	sameMaxTTL := slices.Min(all) == m.MaxTTL && slices.Max(all) == m.stored.MaxTTL
-	if sameMaxTTL && replicas == m.stored.Replicas {
-		return m
+	sameMaxTTL := slices.Min(all) == layout.MaxTTL && slices.Max(all) == layout.stored.MaxTTL
+	if sameMaxTTL && replicas == layout.stored.Replicas {
+		return layout
 	}
 
-	next := *m
+	next := *layout
 	next.MaxTTL = slices.Min(all)
 	next.stored.MaxTTL = slices.Max(all)
 	next.stored.Replicas = replicas

@@ -11,6 +11,69 @@ import (
 // This file tracks which server stands for each member, so that two servers never vote as one (R2).
 // view_takeover.go decides when that changes, and model/servers.pml verifies the rule.
 
+// followGenerations merges the generations that the nodes have reported, and compares each server's with them. The
+// client remembers the newest ones, even if the nodes forget them.
+func (v *view) followGenerations(now clock.Instant, layout *Layout) {
+	newest, contested := make(Generations), make(Generations)
+	known := *v.generations
+	if layout.hasGenerations() {
+		for _, id := range layout.ids {
+			newest.add(id, known[id])
+			for _, o := range v.observed {
+				newest.add(id, max(o.info.servers.Newest[id], o.heard[id]))
+				contested.add(id, o.info.servers.Contested[id])
+			}
+		}
+	}
+	if !maps.Equal(newest, known) {
+		v.generations = &newest
+	}
+
+	for i := range v.observed {
+		o := &v.observed[i]
+		o.compareGeneration(now, newest)
+		if o.newest != newest[o.memberID] {
+			o.succession = succession{newest: newest[o.memberID], learnedAt: now}
+		}
+		if contested[o.memberID] == o.newest || o.hasTwoServers() {
+			o.contested = o.newest
+		}
+	}
+}
+
+// compareGeneration records whether the server's generation is older than the newest one of its ID.
+func (o *observedState) compareGeneration(now clock.Instant, newest Generations) {
+	own, hadOldGeneration := o.info.generation(), o.hasOldGeneration
+	o.hasOldGeneration = own != "" && own < newest[o.info.ID]
+	if o.hasOldGeneration && !hadOldGeneration {
+		o.oldGenerationAt = now
+	}
+}
+
+// reassignDelay is how long a superseded server is given to take over again, which normally needs a few round
+// trips. That lets slow nodes answer, and lets the client try the other members' addresses.
+const reassignDelay = 5 * node.InfoInterval
+
+// markReassignable marks the servers that have had an old generation for reassignDelay. [view.assign] may give
+// such a server to a missing member that lists its address, and it then counts as that member's empty server.
+//
+// No server is marked while a majority is intact, as in [census.hasIntactMajority]. The missing member may be
+// healthy at an address that the client has yet to try, and an intact majority would be enough for the
+// reassigned server to supersede it.
+func (v *view) markReassignable(now clock.Instant, layout *Layout) {
+	var intact quorum.Set
+	for i, o := range v.observed {
+		if o.info.Meta != "" && !o.lacksMemberID() && !o.hasOldGeneration {
+			intact = intact.With(i)
+		}
+	}
+
+	for i := range v.observed {
+		o := &v.observed[i]
+		o.isReassignable = o.hasOldGeneration && now.Sub(o.oldGenerationAt) > reassignDelay && !layout.Rule.Won(intact)
+	}
+}
+
 // sighting is how sure a client is of the server at a node's address, since it learned of the newest generation.
 type sighting int
 
@@ -55,66 +118,4 @@ func (o observedState) hasTwoServers() bool {
 		return o.sighting != unseen && o.info.unfit() == nil && !o.info.lostDataAfter(o.newest)
 	}
 	return o.contested != "" && o.contested == o.info.generation() && o.info.isTakingOver()
-}
-
-// followGenerations merges the generations that the nodes have reported.
-func (v *view) followGenerations(now clock.Instant, m *Layout) {
-	newest, contested := make(Generations), make(Generations)
-	known := *v.generations
-	if m.hasGenerations() {
-		for _, id := range m.ids {
-			newest.add(id, known[id])
-			for _, o := range v.observed {
-				newest.add(id, max(o.info.servers.Newest[id], o.heard[id]))
-				contested.add(id, o.info.servers.Contested[id])
-			}
-		}
-	}
-	if !maps.Equal(newest, known) {
-		v.generations = &newest
-	}
-
-	for i := range v.observed {
-		o := &v.observed[i]
-		o.compareGeneration(now, newest)
-		if o.newest != newest[o.memberID] {
-			o.succession = succession{newest: newest[o.memberID], learnedAt: now}
-		}
-		if contested[o.memberID] == o.newest || o.hasTwoServers() {
-			o.contested = o.newest
-		}
-	}
-}
-
-// compareGeneration records whether the server's generation is older than the newest one of its ID.
-func (o *observedState) compareGeneration(now clock.Instant, newest Generations) {
-	own, wasOutdated := o.info.generation(), o.isOutdated
-	o.isOutdated = own != "" && own < newest[o.info.ID]
-	if o.isOutdated && !wasOutdated {
-		o.outdatedAt = now
-	}
-}
-
-// stuckTime is how long a superseded server is given to take over again, which normally needs a few round trips.
-// That lets slow nodes answer, and lets the client try the other members' addresses.
-const stuckTime = 5 * node.InfoInterval
-
-// markStuck marks the servers that have been outdated for stuckTime. [view.assign] may give such a
-// server to a missing member that lists its address, and it then counts as that member's empty server.
-//
-// No server is marked while a majority is intact, as in [census.hasIntactMajority]. The missing member may be
-// healthy at an address that the client has yet to try, and an intact majority would be enough for the stuck
-// server to supersede it.
-func (v *view) markStuck(now clock.Instant, m *Layout) {
-	var intact quorum.Set
-	for i, o := range v.observed {
-		if o.info.Meta != "" && !o.lacksMemberID() && !o.isOutdated {
-			intact = intact.With(i)
-		}
-	}
-
-	for i := range v.observed {
-		o := &v.observed[i]
-		o.isStuck = o.isOutdated && now.Sub(o.outdatedAt) > stuckTime && !m.Rule.Won(intact)
-	}
 }

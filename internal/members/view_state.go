@@ -8,41 +8,82 @@ import (
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 )
 
-// This file defines what a [view] knows about one node.
+// This file defines what a [view] knows about one node. Four terms describe what can be out of date:
+//
+//   - An info is stale if it is too old to prove that there is no newer configuration. That says nothing against
+//     the server, which keeps its vote. Reading the info again is the remedy.
+//   - A server has an old generation if another server has since taken over the ID that it stores. It cannot vote
+//     with that ID, whichever member its node stands for.
+//   - A server is superseded if it has an old generation, and its node still stands for the member with that ID.
+//     This is the usual case. It can take over again, as an empty server can.
+//   - A server is reassignable if it has had an old generation for several seconds, and no majority is intact. Its
+//     ID then no longer binds it, and it may become the server of another member that lists its address.
 
-// observedState is a client's latest view of one node. It is the input to [decide].
+// observedState is what a view knows about one node. Its fields are grouped by who writes them.
 type observedState struct {
-	addr        string
-	database    int            // the one that addr selects
-	info        Info           // the zero Info if the node has not answered
-	lastConf    *Configuration // the last one that the node reported, kept after it loses its data
-	memberID    string         // ID in the configuration; empty if the node is not a member
-	given       bool           // the client was started with this node's address
-	wasMaster   bool           // the node has previously replied as a master
+	origin
+	reported
+	addressChecks
+	fallbacks
+	assignment
+	conclusions
+}
+
+// origin is set by [view.addNode] and [view.start], and never changes.
+type origin struct {
+	addr     string
+	database int  // the one that addr selects
+	given    bool // the client was started with this address
+}
+
+// reported is what the node's request queue and the health checks have observed; see view_record.go.
+type reported struct {
+	info      Info           // the zero Info if the node has not answered
+	askedAt   clock.Instant  // when info was requested
+	dialedAt  time.Duration  // when the dial of the connection that delivered info began, in monotonic time
+	lastConf  *Configuration // the last one that the node reported, kept after it loses its data
+	heard     Generations    // those that last arrived with a vote
+	wasMaster bool           // the node has previously replied as a master
+	failedAt  clock.Instant  // when the node was last unavailable
+	steadyAt  clock.Instant  // when the node may grant locks again after a clock step
+}
+
+// addressChecks is written by [view.recordAddressCheck].
+type addressChecks struct {
 	passedCheck bool           // a check found a single server behind the address
 	severalErr  *nodeerr.Error // set if a check found multiple servers behind the address
 	checksLeft  int            // passing checks still to be disregarded; see cleanChecks
-	removed     bool           // the node has left the group, and its index may be reused
-	askedAt     clock.Instant  // when info was requested
-	failedAt    clock.Instant  // when the node was last unavailable
-	steadyAt    clock.Instant  // when the node may grant locks again after a clock step
-	lossSeenAt  clock.Instant  // when the node was first seen without settings; zero if it has settings
-	stale       bool           // info is too old to rule out a newer configuration; see [view.markStale]
-
-	hasFallenBack bool // some connection has been opened to another of the node's addresses
-	isFallingBack bool // the latest connection has
-	isPinned      bool // no connection may fall back; see [Group.Pin]
-
-	// These are monotonic times.
-	dialedAt     time.Duration // when the dial of the connection that delivered info began
-	reassignedAt time.Duration // when the node last changed members; zero unless it had fallen back by then
-
-	succession
-	isOutdated bool          // the server has an ID, but a newer generation exists for that ID
-	outdatedAt clock.Instant // when isOutdated was set
-	isStuck    bool          // see [view.markStuck]
-	heard      Generations   // those that last arrived with a vote
 }
+
+// fallbacks is the dialer's state, which [view.admitConnection] and [view.pin] write.
+type fallbacks struct {
+	hasFallenBack bool // some connection has been opened to another of the member's addresses
+	isFallingBack bool // the latest connection has
+	isPinned      bool // no connection may fall back
+}
+
+// assignment is written by [view.reconfigure].
+type assignment struct {
+	memberID string // the member that the node stands for; empty if there is none
+	removed  bool   // the node has left the group, and its index may be reused
+	// reassignedAt is the monotonic time at which the node last changed members. It is zero unless the node had
+	// fallen back by then.
+	reassignedAt time.Duration
+}
+
+// conclusions are drawn by the later stages of [view.step]. A new info updates the sighting and hasOldGeneration at once.
+type conclusions struct {
+	succession
+	hasOldGeneration bool
+	oldGenerationAt  clock.Instant // when hasOldGeneration was set
+	isReassignable   bool          // see [view.markReassignable]
+
+	lossSeenAt   clock.Instant // see [view.markLosses]
+	hasStaleInfo bool          // see [view.markStaleInfo]
+}
+
+// isSuperseded reports whether the server has its member's ID, but an old generation.
+func (o observedState) isSuperseded() bool { return o.hasOldGeneration && o.info.ID == o.memberID }
 
 // isSingleServer reports whether checks have shown that the address routes to a single server.
 func (o observedState) isSingleServer() bool { return o.passedCheck && o.severalErr == nil }
@@ -71,11 +112,11 @@ func (o observedState) isSameServer(other observedState) bool {
 	return sameProcess || sameData
 }
 
-// isOtherMember reports whether the server belongs to a different member: it has that member's ID and has not been
-// superseded, or it may have been reached at that member's address. It must not be assigned this member's ID, which
+// isOtherMember reports whether the server belongs to a different member: it has that member's ID and newest
+// generation, or it may have been reached at that member's address. It must not be assigned this member's ID, which
 // would take it away from the other.
 func (o observedState) isOtherMember() bool {
-	hasOtherID := o.info.Conf.has(o.info.ID) && !o.isOutdated
+	hasOtherID := o.info.Conf.has(o.info.ID) && !o.hasOldGeneration
 	return o.lacksMemberID() && (hasOtherID || o.mayBeAtFormerAddr())
 }
 
@@ -85,6 +126,3 @@ func (o observedState) isOtherMember() bool {
 func (o observedState) mayBeAtFormerAddr() bool {
 	return o.reassignedAt != 0 && o.dialedAt <= o.reassignedAt
 }
-
-// isSuperseded reports whether the server has its member's ID, but an older generation.
-func (o observedState) isSuperseded() bool { return o.isOutdated && o.info.ID == o.memberID }

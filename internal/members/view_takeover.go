@@ -8,7 +8,7 @@ import (
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// This file decides how a server that is empty or superseded takes over as its member (R2). It does no I/O.
+// This file decides how a server that is empty or superseded takes over as its member (R2).
 // The member's former server may still be running, so a takeover has three steps:
 //
 //  1. The server stores a random name.
@@ -21,9 +21,9 @@ import (
 //
 // Each step leaves its result on the nodes, so any client can take the next one.
 
-// decideTakeovers amends the decisions. A server in c.empty keeps its update only in step 3.
+// decideTakeovers amends the decisions. A server in c.needSetup keeps its update only in step 3.
 func (c *census) decideTakeovers(decisions []decision) {
-	if !c.members.hasGenerations() || c.disputed != 0 || c.countMismatch != nil {
+	if !c.layout.hasGenerations() || c.disputed != 0 || c.countMismatch != nil {
 		return
 	}
 
@@ -31,7 +31,7 @@ func (c *census) decideTakeovers(decisions []decision) {
 	c.answered.Each(func(i int) {
 		o, decided := c.observed[i], &decisions[i]
 		isReady := c.mayTakeOver(i) && c.isAnnounced(i, wanted.Newest[o.memberID])
-		if c.empty.Has(i) {
+		if c.needSetup.Has(i) {
 			decided.isTakingOver = true
 			decided.rereads = o.rereadsLeft()
 			decided.excluded = c.whyExcluded(i)
@@ -44,7 +44,7 @@ func (c *census) decideTakeovers(decisions []decision) {
 			decided.update.Servers = o.info.renaming()
 		case isReady:
 			decided.update = c.takeoverOf(i, wanted)
-		case !c.empty.Has(i) || !c.hasIntactMajority():
+		case !c.needSetup.Has(i) || !c.hasIntactMajority():
 			decided.update.Servers = c.announcementTo(i, wanted)
 		}
 	})
@@ -93,7 +93,7 @@ func (i Info) renaming() schema.ServersUpdate {
 // from voting, so it is made only if recent replies suggest that the takeover can be completed.
 func (c *census) mayTakeOver(i int) bool {
 	o := c.observed[i]
-	if !c.empty.Has(i) || !c.isNewest || o.stale || o.info.Unstored || o.info.needsName() {
+	if !c.needSetup.Has(i) || !c.isNewest || o.hasStaleInfo || o.info.Unstored || o.info.needsName() {
 		return false
 	}
 	isDue := !o.mustFinishWait() && o.rereadsLeft() == 0
@@ -128,7 +128,7 @@ func (o observedState) rereadsLeft() int {
 }
 
 // hasIntactMajority reports whether a majority has replied and needs no takeover.
-func (c *census) hasIntactMajority() bool { return c.members.Rule.Won(c.answered &^ c.empty) }
+func (c *census) hasIntactMajority() bool { return c.layout.Rule.Won(c.answered &^ c.needSetup) }
 
 // isAnnounced reports whether enough of the other nodes store a node's next generation.
 func (c *census) isAnnounced(i int, generation string) bool {
@@ -144,7 +144,7 @@ func (c *census) isAnnounced(i int, generation string) bool {
 // canAnnounceTo reports whether the given nodes are enough for an announcement: they include a majority that needs
 // no takeover itself, or they are all the nodes.
 func (c *census) canAnnounceTo(nodes quorum.Set) bool {
-	return c.members.Rule.Won(nodes&^c.empty) || nodes == c.members.Rule.Members()
+	return c.layout.Rule.Won(nodes&^c.needSetup) || nodes == c.layout.Rule.Members()
 }
 
 // takeoverOf returns the update for step 3.
@@ -167,7 +167,7 @@ func (c *census) announcementTo(i int, wanted serversRecord) schema.ServersUpdat
 	o := c.observed[i]
 	stored := o.info.servers
 	own := o.info.generation()
-	if own == "" && !c.empty.Has(i) && c.hasIntactMajority() {
+	if own == "" && !c.needSetup.Has(i) && c.hasIntactMajority() {
 		own = stored.successorOf(o.newest)
 	}
 

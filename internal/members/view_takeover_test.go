@@ -81,8 +81,9 @@ func afterTheLossOfA(others string) (observed []observedState, m *Layout) {
 			info.ID, info.Nodes = id, id+" "+m.Conf.encode(nil)
 		}
 
-		learned := succession{newest: known[id], sighting: seen}
-		observed = append(observed, observedState{addr: id, memberID: id, passedCheck: true, info: parse(info), succession: learned})
+		o := nodeAt(id, parse(info)).standingFor(id)
+		o.succession = succession{newest: known[id], sighting: seen}
+		observed = append(observed, o)
 	}
 	return observed, m
 }

@@ -81,22 +81,22 @@ var errUnsaved = &nodeerr.Error{Code: nodeerr.Waits, Text: "restarted with an ol
 
 // propagateUnsaved amends the decisions in two ways: every node must store the merged record of
 // which nodes have run without their append-only file, and a node with a void mark cannot vote.
-func (v *view) propagateUnsaved(m *Layout, decisions []decision) {
+func (v *view) propagateUnsaved(layout *Layout, decisions []decision) {
 	if v.plain {
 		return
 	}
-	if m.Conf != nil {
-		maps.DeleteFunc(v.unsaved, func(id string, _ int64) bool { return !m.Conf.has(id) })
+	if layout.Conf != nil {
+		maps.DeleteFunc(v.unsaved, func(id string, _ int64) bool { return !layout.Conf.has(id) })
 	}
 
-	for i := range m.voterIndexes {
+	for i := range layout.voterIndexes {
 		info := v.observed[i].info
 		decided := &decisions[i]
 
 		// A newer configuration may have members whose entries were just dropped above. The votes of a node
 		// with such a configuration do not count for this client anyway (R10).
 		writable := info.Meta != "" && info.CannotVote() == nil
-		hasNewerConf := info.Conf.number() > m.Number
+		hasNewerConf := info.Conf.number() > layout.Number
 		mayUpdate := writable && !hasNewerConf
 		if decided.excluded != nil || !mayUpdate {
 			continue

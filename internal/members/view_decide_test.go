@@ -9,12 +9,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/access"
-	"github.com/quorumlock/quorumlock/internal/node/schema"
+	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/access"
+	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/quorum"
-	"github.com/redis/go-redis/v9"
 )
 
 // nodeAt returns a node that has reported info, and whose address leads to a single server.

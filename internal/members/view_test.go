@@ -1,9 +1,12 @@
 package members
 
 import (
-	"encoding/json"
 	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -11,105 +14,202 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/memory"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/testutil/scenario"
 )
 
-// The scenarios in testdata/view have these events:
-//
-//	given x y z             a client starts with these hosts
-//	list 1 a=x b=y c=z      from now on, servers report this configuration
-//	x is a 1 knows a=2      the server at x has ID a and generation 1, and stores that a has generation 2
-//	x is empty              the server at x has no data
-//	step                    a step without news
-//
-// The output is the effects, and a line for each node whose status has changed.
+// TestViewScenarios runs the scenarios in testdata/view, whose README describes the events and the output.
 func TestViewScenarios(t *testing.T) {
-	scenario.Run(t, "view", func(*testing.T) scenario.Machine { return new(viewMachine).handle })
+	scenario.Run(t, "view", func(t *testing.T) scenario.Machine {
+		m := &viewMachine{labels: make(map[string]string), generations: make(map[string][]string)}
+		m.servers = servers{t: t, isBalanced: make(map[string]bool), byHost: make(map[string]string), databases: make(map[string]map[int]*memory.Node)}
+		return m.handle
+	})
 }
 
+// viewMachine does for a view what a Group and its nodes do, one event at a time.
 type viewMachine struct {
-	view
-	layout *Layout
-	list   *Configuration
-	shown  map[int]string // each node's last status
+	servers
+	view    view
+	outcome outcome // of the last step, but with all effects since the event began
+	dials   int64
+
+	shown  map[string]string // the last line about each node's status, and about its update
+	labels map[string]string // the label of each server that has stored a random name
+
+	generations map[string][]string // those of each member, in the order of their appearance
 }
 
-func (v *viewMachine) handle(e *scenario.Event) []string {
-	now := clock.At(time.Hour+e.At, time.Hour+e.At)
-	switch words := e.Words; words[0] {
-	case "given":
-		var given []*redis.Options
-		for _, host := range words[1:] {
-			given = append(given, &redis.Options{Addr: host + ":6379"})
-		}
-		v.layout = v.start(given, schema.Settings{MaxTTL: 30 * time.Second, Nodes: len(given)}, false).layout
-		v.shown = make(map[int]string)
-		return nil
+func (m *viewMachine) handle(e *scenario.Event) []string {
+	m.now = time.Unix(1e9, 0).Add(e.At)
+	m.outcome.effects = nil
 
+	switch verb, args := e.Words[0], e.Words[1:]; verb {
+	case "deploy":
+		m.deploy(args)
+	case "prepare":
+		m.prepare(args[0])
+	case "lead":
+		m.byHost[args[0]] = args[2]
+	case "wipe":
+		for _, database := range m.databases[args[0]] {
+			database.Restart(true)
+		}
+	case "fail-disk", "mend-disk":
+		m.database(args[0], 0).SetDiskFailing(verb == "fail-disk")
+	case "stop-saving":
+		m.database(args[0], 0).StopSaving()
+	case "balance", "unbalance":
+		m.isBalanced[args[0]] = verb == "balance"
 	case "list":
-		v.list = &Configuration{Number: numberOf(words[1])}
-		for _, word := range words[2:] {
-			id, host, _ := strings.Cut(word, "=")
-			v.list.Nodes = append(v.list.Nodes, Member{id, []string{host + ":6379"}})
+		m.list = parseList(args)
+	case "store":
+		for _, label := range args {
+			m.storeList(label)
 		}
-		return nil
-
+	case "client":
+		m.startClient(instant(e), args)
+	case "read":
+		for _, host := range args {
+			e.At += time.Millisecond
+			m.now = m.now.Add(time.Millisecond)
+			m.read(instant(e), host)
+		}
+	case "fail":
+		m.view.recordFailure(instant(e), m.indexOf(args[0]))
+		m.step(instant(e))
+	case "fall-back":
+		if !m.view.admitConnection(m.indexOf(args[0]), true) {
+			return []string{args[0] + " may use only its own address"}
+		}
+	case "pin":
+		m.view.pin(0)
 	case "step":
-
+		m.step(instant(e))
 	default:
-		i := slices.IndexFunc(v.observed, func(o observedState) bool { return !o.removed && o.addr == words[0]+":6379" })
-		v.recordInfo(now, v.layout.Conf, report{index: i, info: v.infoOf(words[0], words[2:]), sent: now})
+		m.t.Fatalf("%s: unknown event %q", e.Where, verb)
 	}
-
-	result := v.step(now, v.layout)
-	v.layout = result.layout
-	return v.describe(result)
+	return append(m.describeEffects(), m.describeNodes()...)
 }
 
-func (v *viewMachine) infoOf(host string, words []string) Info {
-	info := schema.Info{Clock: 1, Run: host}
-	if words[0] == "empty" {
-		return parse(info)
-	}
+func instant(e *scenario.Event) clock.Instant { return clock.At(time.Hour+e.At, time.Hour+e.At) }
 
-	generation := func(id, number string) string { return fmt.Sprintf("%016s/%s%s", number, id, number) }
-	record := serversRecord{Newest: Generations{words[0]: generation(words[0], words[1])}}
-	for _, word := range words[2:] {
-		if id, number, isGeneration := strings.Cut(word, "="); isGeneration {
-			record.Newest.add(id, generation(id, number))
-		}
+// parseList parses "NUMBER MEMBERS" or "NUMBER MEMBERS then MEMBERS".
+func parseList(words []string) *Configuration {
+	number, _ := strconv.ParseInt(words[0], 10, 64)
+	if then := slices.Index(words, "then"); then >= 0 {
+		return &Configuration{Number: number, Nodes: membersOf(words[1:then]), Next: membersOf(words[then+1:])}
 	}
-
-	list, _ := json.Marshal(v.list)
-	info.Meta, info.Settings = "set", v.settings
-	info.ID, info.Nodes = words[0], words[0]+" "+string(list)
-	info.Servers = "1/" + words[0] + words[1] + " " + record.encode()
-	return parse(info)
+	return &Configuration{Number: number, Nodes: membersOf(words[1:])}
 }
 
-func (v *viewMachine) describe(result outcome) (lines []string) {
-	host := func(i int) string { return strings.TrimSuffix(v.observed[i].addr, ":6379") }
-	for _, e := range result.effects {
-		if verb := [...]string{openNode: "open", closeNode: "close", askInfo: "ask", useOwnAddr: ""}[e.kind]; verb != "" {
-			lines = append(lines, verb+" "+host(e.index))
+// deadHost is the prefix of the hosts that "+N" adds to a client's addresses. The output only counts them.
+const deadHost = "dead"
+
+func (m *viewMachine) startClient(now clock.Instant, words []string) {
+	var given []*redis.Options
+	settings := schema.Settings{MaxTTL: scenarioMaxTTL}
+	for _, word := range words {
+		switch {
+		case word == "plain":
+		case strings.HasPrefix(word, "name="):
+			settings.Deployment = strings.TrimPrefix(word, "name=")
+		case strings.HasPrefix(word, "+"):
+			count, _ := strconv.Atoi(word)
+			for i := range count {
+				given = append(given, address(fmt.Sprint(deadHost, i)))
+			}
+		default:
+			given = append(given, address(word))
 		}
 	}
 
-	for i, o := range v.observed {
-		status := "votes"
-		if why := o.votingStatus(result.decisions[i], v.plain).Excluded; why != nil {
-			status = "excluded: " + why.Text
-		} else if !o.info.Answered() {
-			status = "has not answered"
-		}
-		if o.memberID != "" {
-			status = "member " + o.memberID + ", " + status
-		}
-		if status != v.shown[i] && (o.memberID != "" || o.removed) {
-			v.shown[i] = status
-			lines = append(lines, host(i)+": "+status)
+	settings.Nodes = len(given)
+	m.outcome = outcome{layout: m.view.start(given, settings, slices.Contains(words, "plain")).layout}
+	m.shown = make(map[string]string)
+	for i, o := range given {
+		if strings.HasPrefix(o.Addr, deadHost) {
+			m.view.recordFailure(now, i)
 		}
 	}
-	return lines
+}
+
+// read sends a node its update on a new connection, and records its info.
+func (m *viewMachine) read(now clock.Instant, host string) {
+	index := m.indexOf(host)
+	m.step(now) // See [adapter.InfoArgs].
+	o := m.view.observed[index]
+	label := m.byHost[hostOf(o.addr)]
+
+	update := o.votingStatus(m.outcome.decisions[index], m.view.plain).Update
+	update.Databases = otherDatabases(m.view.given, o.database)
+	if o.info.ID == "" && m.outcome.layout.Conf == nil && update.Nodes != "" { // Replace the random ID.
+		update.Nodes = bootstrapValue(strings.ToLower(label), m.view.settings.Nodes)
+	}
+	settings := (&Members{Layout: *m.outcome.layout}).storedOn(index)
+	info := m.readInfo(&redis.Options{Addr: o.addr, DB: o.database}, settings, update)
+	if update.Servers.NewName {
+		m.labels[info.servers.name] = label
+	}
+
+	m.dials++
+	if m.isBalanced[host] {
+		m.view.recordAddressCheck(index, errSeveralServers)
+	} else {
+		m.view.recordAddressCheck(index, nil)
+	}
+	m.view.recordInfo(now, m.outcome.layout.Conf, report{index, info, now, now.Mono(), m.dials})
+	m.step(now)
+}
+
+func (m *viewMachine) step(now clock.Instant) {
+	earlier := m.outcome.effects
+	m.outcome = m.view.step(now, m.outcome.layout)
+	m.outcome.effects = append(earlier, m.outcome.effects...)
+
+	for id, generation := range *m.view.generations {
+		m.ordinalOf(id, generation)
+	}
+}
+
+// indexOf returns the node for a host. If there are two, HOST' is the second.
+func (m *viewMachine) indexOf(name string) int {
+	for i, o := range m.view.observed {
+		if !o.removed && m.nameOf(i) == name {
+			return i
+		}
+	}
+	m.t.Fatalf("the client has no node %s", name)
+	return 0
+}
+
+func (m *viewMachine) nameOf(index int) string {
+	addr := m.view.observed[index].addr
+	if slices.ContainsFunc(m.view.observed[:index], func(o observedState) bool { return o.addr == addr }) {
+		return hostOf(addr) + "'"
+	}
+	return hostOf(addr)
+}
+
+// The rules read no clock and know no Group, and no other file assigns to the view's fields.
+func TestViewIsPure(t *testing.T) {
+	usesWorld := regexp.MustCompile(`clock\.Now|time\.(Now|Since|Until|After)|context\.|\*Group|\*adapter|\*node\.Node`)
+	writesView := regexp.MustCompile(`&g\.view|\bview\.[\w.\[\]]+( [-+|]?= |\+\+|--)`)
+
+	paths, _ := filepath.Glob("*.go")
+	for _, path := range slices.DeleteFunc(paths, func(p string) bool { return strings.HasSuffix(p, "_test.go") }) {
+		text, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		forbidden := writesView
+		if strings.HasPrefix(path, "view") {
+			forbidden = usesWorld
+		}
+		if found := forbidden.Find(text); found != nil {
+			t.Errorf("%s contains %s", path, found)
+		}
+	}
 }

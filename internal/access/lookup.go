@@ -46,7 +46,7 @@ type lookup struct {
 	// opening is the context for each server's first query. Until a master is known, it lasts for limit.
 	opening context.Context
 	limit   time.Duration
-	silence *AnyOf
+	silence *anyOf
 
 	reports  chan report
 	unasked  []string
@@ -81,7 +81,7 @@ func (r *resolver) startLookup(ctx context.Context, node string) *lookup {
 	l.unasked = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.given, r.learned))))
 	r.mu.Unlock()
 	rand.Shuffle(len(l.unasked), func(i, j int) { l.unasked[i], l.unasked[j] = l.unasked[j], l.unasked[i] })
-	l.silence = NewAnyOf(ctx, len(l.unasked))
+	l.silence = newAnyOf(ctx, len(l.unasked))
 
 	if end, ok := ctx.Deadline(); ok {
 		l.limit = time.Until(end) * 2 / 3 // Leave the rest for connecting to the master.

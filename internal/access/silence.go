@@ -15,9 +15,9 @@ func OnSilence(ctx context.Context, f func()) context.Context {
 	return context.WithValue(ctx, onSilenceKey{}, f)
 }
 
-// AnyOf is a set of dials of which one is enough. It calls the function from [OnSilence] only when at least
+// anyOf is a set of dials of which one is enough. It calls the function from [OnSilence] only when at least
 // one dial is silent and all others have failed. It is safe for concurrent use.
-type AnyOf struct {
+type anyOf struct {
 	onSilence func()
 
 	mu      sync.Mutex // guards the fields below
@@ -25,14 +25,14 @@ type AnyOf struct {
 	silent  int        // the pending dials that are silent
 }
 
-// NewAnyOf returns a set of count dials, which belong to the dial that has the context ctx.
-func NewAnyOf(ctx context.Context, count int) *AnyOf {
+// newAnyOf returns a set of count dials, which belong to the dial that has the context ctx.
+func newAnyOf(ctx context.Context, count int) *anyOf {
 	f, _ := ctx.Value(onSilenceKey{}).(func())
-	return &AnyOf{onSilence: f, hopeful: count}
+	return &anyOf{onSilence: f, hopeful: count}
 }
 
 // Add returns the context for one of the dials, and a function to call when that dial has ended.
-func (a *AnyOf) Add(ctx context.Context) (_ context.Context, onResult func(succeeded bool)) {
+func (a *anyOf) Add(ctx context.Context) (_ context.Context, onResult func(succeeded bool)) {
 	countedIn := &a.hopeful
 	moveTo := func(counter *int) {
 		a.mu.Lock()

@@ -60,10 +60,10 @@ func serverName(ctx context.Context, addr string) string {
 
 type beforeHandshakeKey struct{}
 
-// BeforeHandshake returns a context for a dial that calls f between opening a TCP connection and starting its
+// beforeHandshake returns a context for a dial that calls f between opening a TCP connection and starting its
 // TLS handshake. server is the IP address and port that the dial has reached. If f returns an error, the dial
 // fails. A user's own Dialer does not call f.
-func BeforeHandshake(ctx context.Context, f func(ctx context.Context, server string) error) context.Context {
+func beforeHandshake(ctx context.Context, f func(ctx context.Context, server string) error) context.Context {
 	return context.WithValue(ctx, beforeHandshakeKey{}, f)
 }
 

@@ -1,4 +1,4 @@
-package members
+package access
 
 import (
 	"context"
@@ -14,8 +14,6 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
-
-	"github.com/quorumlock/quorumlock/internal/access"
 )
 
 // While a server is slow to answer a handshake, its second address gets none. That address is still used if the
@@ -38,7 +36,7 @@ func TestOneHandshakePerServer(t *testing.T) {
 		server.StartTLS()
 		defer server.Close()
 
-		conn, errs := dialInOrder(t.Context(), []string{"own", "alias"}, 0, func(ctx context.Context, addr string) (net.Conn, error) {
+		conn, errs := DialInOrder(t.Context(), []string{"own", "alias"}, 0, func(ctx context.Context, addr string) (net.Conn, error) {
 			config := server.Client().Transport.(*http.Transport).TLSClientConfig.Clone()
 			config.ServerName = first
 			if addr == "alias" {
@@ -46,7 +44,7 @@ func TestOneHandshakePerServer(t *testing.T) {
 				<-hasBegun
 				close(isHedged)
 			}
-			return access.Open(ctx, &redis.Options{TLSConfig: config}, "tcp", server.Listener.Addr().String(), 0)
+			return Open(ctx, &redis.Options{TLSConfig: config}, "tcp", server.Listener.Addr().String(), 0)
 		})
 		if conn == nil {
 			t.Fatalf("%s: %v", first, errs)
@@ -63,10 +61,10 @@ func TestOneHandshakePerServer(t *testing.T) {
 // longest queue of handshakes, even if each dial gives up sooner. It waits again once the first name has worked.
 func TestHungHandshakeDoesNotBlockAnotherName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		route := new(access.Route)
+		route := new(Route)
 		// waited returns how long the second name waits during a dial with the given limit.
 		waited := func(limit time.Duration) (time.Duration, error) {
-			ctx, cancel := context.WithTimeout(access.WithRoute(t.Context(), route, limit), limit)
+			ctx, cancel := context.WithTimeout(WithRoute(t.Context(), route, limit), limit)
 			defer cancel()
 			race := &dialRace{began: time.Now()}
 			hung := &pendingDial{done: make(chan struct{})}
@@ -82,12 +80,12 @@ func TestHungHandshakeDoesNotBlockAnotherName(t *testing.T) {
 		}
 
 		expect(time.Second, time.Second, context.DeadlineExceeded)
-		expect(time.Minute, access.LongestQueue-time.Second, nil)
+		expect(time.Minute, LongestQueue-time.Second, nil)
 		expect(time.Second, 0, nil)
 
-		_, _ = dialInOrder(access.WithRoute(t.Context(), route, 0), []string{"first", "second"}, time.Second,
+		_, _ = DialInOrder(WithRoute(t.Context(), route, 0), []string{"first", "second"}, time.Second,
 			func(context.Context, string) (net.Conn, error) { return new(net.TCPConn), nil })
-		expect(time.Minute, access.LongestQueue, nil)
+		expect(time.Minute, LongestQueue, nil)
 	})
 }
 
@@ -107,10 +105,10 @@ func TestSecondNameBehindARouter(t *testing.T) {
 	router.StartTLS()
 	t.Cleanup(router.Close)
 
-	ctx := access.WithRoute(t.Context(), new(access.Route), 0)
-	overdue := access.OvertakeAt(ctx, time.Now().Add(-access.LongestQueue))
+	ctx := WithRoute(t.Context(), new(Route), 0)
+	overdue := routeOf(ctx).overtakeAt(time.Now().Add(-LongestQueue))
 	giveUp := make(chan context.CancelFunc, 1)
-	conn, errs := dialInOrder(ctx, []string{hung, working}, 0, func(ctx context.Context, name string) (net.Conn, error) {
+	conn, errs := DialInOrder(ctx, []string{hung, working}, 0, func(ctx context.Context, name string) (net.Conn, error) {
 		ctx, cancel := context.WithTimeout(ctx, time.Minute)
 		defer cancel()
 		if name == hung {
@@ -122,14 +120,14 @@ func TestSecondNameBehindARouter(t *testing.T) {
 
 		config := router.Client().Transport.(*http.Transport).TLSClientConfig.Clone()
 		config.ServerName = name
-		return access.Open(ctx, &redis.Options{TLSConfig: config}, "tcp", router.Listener.Addr().String(), 0)
+		return Open(ctx, &redis.Options{TLSConfig: config}, "tcp", router.Listener.Addr().String(), 0)
 	})
 	if conn == nil {
 		t.Fatal(errs)
 	}
 	_ = conn.Close()
 
-	if got := access.OvertakeAt(ctx, time.Now()); !got.Equal(overdue) {
+	if got := routeOf(ctx).overtakeAt(time.Now()); !got.Equal(overdue) {
 		t.Errorf("the next dial would wait for %v", time.Until(got))
 	}
 }

@@ -1,0 +1,168 @@
+package access
+
+import (
+	"context"
+	"errors"
+	"net"
+	"sync"
+	"time"
+)
+
+// This file dials the addresses of a node that has several.
+
+// DialInOrder returns a connection to the first of addrs that accepts one, if any, and the error for each
+// address before it. An unresponsive address could use up ctx's entire deadline, so after the hedge delay the
+// later addresses are dialed too. Their connections are used only if all earlier addresses fail.
+func DialInOrder(ctx context.Context, addrs []string, hedge time.Duration, dial dialFunc) (net.Conn, []error) {
+	if len(addrs) == 1 {
+		conn, err := dial(ctx, addrs[0])
+		if err != nil {
+			return nil, []error{err}
+		}
+		return conn, nil
+	}
+
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	race := &dialRace{
+		addrs:      addrs,
+		dial:       dial,
+		cancel:     cancel,
+		handshakes: newAnyOf(ctx, len(addrs)),
+		began:      time.Now(),
+		limit:      ConnectLimit(ctx),
+	}
+
+	var errs []error
+	late := time.After(hedge)
+	for i := range addrs {
+		race.startUpTo(ctx, i+1)
+		current := race.started[i]
+		select {
+		case <-late:
+			race.startUpTo(ctx, len(addrs))
+			<-current.done
+		case <-current.done:
+		}
+
+		if current.err == nil {
+			race.abandonAfter(i)
+			if !current.hasOvertaken {
+				routeOf(ctx).recordInTurn()
+			}
+			return current.conn, errs
+		}
+		errs = append(errs, current.err)
+	}
+	return nil, errs
+}
+
+type dialFunc func(ctx context.Context, addr string) (net.Conn, error)
+
+// dialRace holds the state of one call to [DialInOrder].
+type dialRace struct {
+	addrs      []string
+	dial       dialFunc
+	cancel     context.CancelFunc // aborts the dials in progress
+	handshakes *anyOf             // reports a hung TLS handshake only once no other dial is promising
+	began      time.Time
+	limit      time.Duration  // the result of [ConnectLimit]
+	started    []*pendingDial // in the order of addrs
+}
+
+// pendingDial is a dial to one address. Its result is valid once done is closed.
+type pendingDial struct {
+	earlier []*pendingDial // the dials to the addresses before it
+	servers sync.Map       // the set of IP addresses and ports with which it has started a TLS handshake
+
+	done         chan struct{}
+	conn         net.Conn
+	err          error
+	hasOvertaken bool // it has stopped waiting for an earlier dial's handshake
+}
+
+// awaitTurn blocks until every dial before d that has reached the same server has failed or has taken too long,
+// or until ctx is done.
+//
+// A node's addresses often lead to one server, as a host name and its IP address do. If the first dial is only
+// queuing behind a fleet's handshakes, a second handshake would double that queue, and cost the fleet its leases (R9).
+// But a router that chooses by SNI can lead two names to different servers, of which only the first one hangs.
+func (r *dialRace) awaitTurn(ctx context.Context, d *pendingDial, server string) error {
+	for _, e := range d.earlier {
+		if _, isSame := e.servers.Load(server); !isSame {
+			continue
+		}
+
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(time.Until(routeOf(ctx).overtakeAt(r.began))):
+			d.hasOvertaken = true
+		case <-e.done:
+			if e.err == nil {
+				return errNeedlessDial
+			}
+		}
+	}
+
+	d.servers.Store(server, true)
+	return ctx.Err()
+}
+
+// LongestQueue is the longest queue of handshakes at a server that leases are guaranteed to survive.
+const LongestQueue = 6 * time.Second
+
+// overtakeAt returns when a dial that began at the given time stops waiting for the handshake of an earlier address.
+// The limit spans the route's dials, because those of subscriptions and health checks give up sooner.
+func (r *Route) overtakeAt(began time.Time) time.Time {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if r.waitingSince.IsZero() {
+		r.waitingSince = began
+	}
+	return r.waitingSince.Add(LongestQueue)
+}
+
+// recordInTurn records that a dial has succeeded without overtaking another, so that the next wait starts over.
+func (r *Route) recordInTurn() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.waitingSince = time.Time{}
+}
+
+var errNeedlessDial = errors.New("an earlier address has reached the same server")
+
+// startUpTo starts dialing those of the first count addresses that have not been dialed yet.
+func (r *dialRace) startUpTo(ctx context.Context, count int) {
+	for i := len(r.started); i < count; i++ {
+		d := &pendingDial{earlier: r.started, done: make(chan struct{})}
+		r.started = append(r.started, d)
+		go r.run(ctx, d, r.addrs[i])
+	}
+}
+
+func (r *dialRace) run(ctx context.Context, d *pendingDial, addr string) {
+	defer close(d.done)
+
+	ctx, onResult := r.handshakes.Add(ctx)
+	ctx = beforeHandshake(ctx, func(ctx context.Context, server string) error { return r.awaitTurn(ctx, d, server) })
+	d.conn, d.err = r.dial(ctx, addr)
+	onResult(d.err == nil)
+
+	if d.err == nil && r.limit > 0 {
+		// A hung handshake at an earlier address must not hold up this connection.
+		time.AfterFunc(r.limit-time.Since(r.began), r.cancel)
+	}
+}
+
+// abandonAfter cancels the dials after the winner, waits for them, and closes their connections.
+func (r *dialRace) abandonAfter(winner int) {
+	r.cancel()
+	for _, d := range r.started[winner+1:] {
+		<-d.done
+		if d.err == nil {
+			_ = d.conn.Close()
+		}
+	}
+}

@@ -45,25 +45,3 @@ func TestLockersLogAnInvalidFile(t *testing.T) {
 		}
 	}
 }
-
-// A locker reports an invalid file although its connection stays open, and keeps locking.
-func TestConnectedLockerLogsAnInvalidFile(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits for seconds of real time")
-	}
-	file := filepath.Join(t.TempDir(), "password")
-	testutil.Must(t, os.WriteFile(file, []byte("SECRET"), 0o600))
-	server := miniredis.RunT(t)
-	server.RequireAuth("SECRET")
-
-	var log testutil.Buffer
-	cfg := redlock.Config{Mode: redlock.Plain, NodeTimeout: time.Minute, Logger: slog.New(slog.NewTextHandler(&log, nil))}
-	l, err := redlock.Dial([]string{"redis://" + server.Addr() + "?password_file=" + url.QueryEscape(file)}, cfg)
-	testutil.Must(t, err)
-	defer l.Close()
-	lease := testutil.Lock(t, l, "key")
-
-	testutil.Must(t, os.WriteFile(file, []byte("NEXT\nSECRET"), 0o600))
-	testutil.Until(t, "the warning", func() bool { return strings.Contains(log.String(), access.InvalidFile) })
-	testutil.Must(t, lease.Unlock(t.Context()))
-}

@@ -55,8 +55,9 @@ func (g *subscriptionGate) stagger(now, took time.Duration, s situation, random 
 		return
 	}
 
-	period := staggerFactor * min(took-unqueued, access.LongestQueue) // Anything longer was a hang.
-	if now < g.turnAt(ReadersChannel) {                               // The fleet is still as large as the earlier queue has shown.
+	// A wait that exceeds the longest queue was a hang.
+	period := staggerFactor * min(took-unqueued, access.LongestQueue)
+	if now < g.turnAt(ReadersChannel) { // The fleet is still as large as the earlier queue has shown.
 		period = max(period, g.period)
 	}
 	g.period = period

@@ -40,8 +40,8 @@ func decide(observed []observedState, layout *Layout, s schema.Settings) (decisi
 	// A missing reply matters mainly to an empty node, which waits for proof that there is no newer
 	// configuration.
 	allAnswered := c.answered == layout.Rule.Members()
-	hasIntactMajority := c.needSetup == 0 && layout.Rule.Won(c.answered)
-	return decisions, allAnswered || hasIntactMajority || c.isNewest
+	isMajorityWithoutLoss := c.needSetup == 0 && layout.Rule.Won(c.answered)
+	return decisions, allAnswered || isMajorityWithoutLoss || c.isNewest
 }
 
 // census holds what [decide] has determined about the servers as a whole.
@@ -63,7 +63,7 @@ type census struct {
 	isNewest bool           // recent replies prove that there is no newer configuration
 }
 
-// decideLists takes the census, and decides who votes and who gets the list. Takeovers amend the result.
+// decideLists takes the census, and decides who votes and who gets the list.
 func (c *census) decideLists() []decision {
 	decisions := make([]decision, len(c.observed))
 	for i := range c.observed {
@@ -186,7 +186,8 @@ func (c *census) chooseConf() {
 // agreed reports whether all nodes have replied and store the client's settings.
 func (c *census) agreed() bool { return c.answered == c.layout.Rule.Members() && c.needSetup == 0 }
 
-// decisionOn returns the decision for a server that classify has added to the census.
+// decisionOn returns the decision for a server that classify has added to the census. It gives a server that needs
+// setup its ID at once, but that stands only for a single node. Otherwise [census.decideTakeovers] replaces it.
 func (c *census) decisionOn(i int) decision {
 	o := c.observed[i]
 	needsSetup := c.needSetup.Has(i)

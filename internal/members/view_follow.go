@@ -93,7 +93,7 @@ func (v *view) layoutFor(now clock.Instant, conf *Configuration, layout *Layout)
 		if id != layout.ID(i) { // The addresses that the node has skipped were wrong only for its former member.
 			v.emit(useOwnAddr, i)
 			if v.observed[i].hasFallenBack {
-				v.observed[i].reassignedAt = now.Mono()
+				v.observed[i].memberChangedAt = now.Mono()
 			}
 		}
 	}

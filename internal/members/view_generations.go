@@ -86,7 +86,7 @@ const (
 // succession is what a client knows about the servers of one member.
 type succession struct {
 	newest    string        // the newest generation
-	contested string        // equals newest if that generation is contested; otherwise empty
+	contested string        // equals newest if its predecessor was found still running; only messages use it
 	learnedAt clock.Instant // when the client learned of newest
 
 	sighting sighting
@@ -117,5 +117,5 @@ func (o observedState) hasTwoServers() bool {
 		// since may be a promoted replica, or restored from a backup.
 		return o.sighting != unseen && o.info.unfit() == nil && !o.info.lostDataAfter(o.newest)
 	}
-	return o.contested != "" && o.contested == o.info.generation() && o.info.isTakingOver()
+	return o.contested != "" && o.contested == o.info.generation() && o.info.isWaitingAfterTakeover()
 }

@@ -145,8 +145,8 @@ func (i Info) lastWaitWasTakeover() bool {
 	return i.WaitBegan().Before(latestStart)
 }
 
-// isTakingOver reports whether the server is in the restart wait that began when it got its generation.
-func (i Info) isTakingOver() bool { return i.RestartWait() > 0 && i.lastWaitWasTakeover() }
+// isWaitingAfterTakeover reports whether the server is in the restart wait that began when it got its generation.
+func (i Info) isWaitingAfterTakeover() bool { return i.RestartWait() > 0 && i.lastWaitWasTakeover() }
 
 // lostDataAfter reports whether the server has restarted or been promoted since a generation was made, as far as
 // the servers' clocks can tell. The result is used only in messages.

@@ -10,8 +10,8 @@ import (
 
 // This file defines what a [view] knows about one node. Four terms describe what can be out of date:
 //
-//   - An info is stale if it is too old to prove that there is no newer configuration. That says nothing against
-//     the server, which keeps its vote. Reading the info again is the remedy.
+//   - An info is stale if it cannot prove that there is no newer configuration, because it is too old or predates
+//     another server's loss of data. Its server keeps its vote, and reading the info again is the remedy.
 //   - A server has an old generation if another server has since taken over the ID that it stores. It cannot vote
 //     with that ID, whichever member its node stands for.
 //   - A server is superseded if it has an old generation, and its node still stands for the member with that ID.
@@ -66,9 +66,9 @@ type fallbacks struct {
 type assignment struct {
 	memberID string // the member that the node stands for; empty if there is none
 	removed  bool   // the node has left the group, and its index may be reused
-	// reassignedAt is the monotonic time at which the node last changed members. It is zero unless the node had
-	// fallen back by then.
-	reassignedAt time.Duration
+	// memberChangedAt is the monotonic time at which the node last changed members. It is zero unless the node
+	// had fallen back by then.
+	memberChangedAt time.Duration
 }
 
 // conclusions are drawn by the later stages of [view.step]. A new info updates the sighting and hasOldGeneration at once.
@@ -124,5 +124,5 @@ func (o observedState) isOtherMember() bool {
 // to its current member. That connection may have fallen back to another address of the former member. It then
 // stays open when the node is reassigned, so the info may describe the former member's server.
 func (o observedState) mayBeAtFormerAddr() bool {
-	return o.reassignedAt != 0 && o.dialedAt <= o.reassignedAt
+	return o.memberChangedAt != 0 && o.dialedAt <= o.memberChangedAt
 }

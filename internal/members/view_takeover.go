@@ -12,16 +12,19 @@ import (
 // The member's former server may still be running, so a takeover has three steps:
 //
 //  1. The server stores a random name.
-//  2. The other nodes store the next generation, which contains that name. This is the announcement.
+//  2. An intact majority stores the next generation, which contains that name. This is the announcement. If no
+//     majority is intact, every other node must store it, including the empty ones.
 //  3. The server stores the generation and the member's ID, and begins a restart wait.
 //
 // Every majority that includes the former server also includes a node that has the announcement, and that node's
 // vote brings it to the client. So no round that begins after step 2 counts the former server, and the
 // leases from earlier rounds expire during the restart wait.
 //
-// Each step leaves its result on the nodes, so any client can take the next one.
+// Each step leaves its result on the nodes, so any client can take the next one. With three nodes, step 2 needs both
+// of the others, so an empty server stays out for as long as another one is down.
 
-// decideTakeovers amends the decisions. A server in c.needSetup keeps its update only in step 3.
+// decideTakeovers replaces the decisions on the servers in c.needSetup, and adds the announcements to the others.
+// It does nothing for a single node, or before there is a configuration.
 func (c *census) decideTakeovers(decisions []decision) {
 	if !c.layout.hasGenerations() || c.disputed != 0 || c.countMismatch != nil {
 		return
@@ -112,11 +115,13 @@ func (c *census) writable() (nodes quorum.Set) {
 
 // mustFinishWait reports whether the server was superseded right after its own takeover. It must then finish that
 // restart wait first. Clients that keep reaching different servers thus cause two takeovers per wait, not a flood.
-func (o observedState) mustFinishWait() bool { return o.isSuperseded() && o.info.isTakingOver() }
+func (o observedState) mustFinishWait() bool {
+	return o.isSuperseded() && o.info.isWaitingAfterTakeover()
+}
 
 // rereadsLeft returns how often the node's info must still be read before its server may supersede the newest
-// generation. The first read shows that the server is still there. The client hangs up on a superseded server, so
-// the second read shows where the address leads now, which is usually the successor.
+// generation. The first read shows that the server is still there. The node's request queue hangs up on
+// a superseded server, so the second read shows where the address leads now, which is usually the successor.
 func (o observedState) rereadsLeft() int {
 	switch {
 	case o.newest == "" || o.info.servers.isNamedBy(o.newest):

@@ -151,7 +151,15 @@ func TestCheck(t *testing.T) {
 		}, []string{"recovery"}},
 		{"a rival before the holder has recorded a loss of data", func(h *History) { loseEarly(h, 309*ms, Forgetful) }, nil},
 		{"a rival before the holder last saw its lease", func(h *History) { loseEarly(h, 311*ms, Forgetful) }, []string{"exclusion"}},
-		{"a rival of a holder whose nodes kept their data", func(h *History) { loseEarly(h, 309*ms, Silent) }, []string{"exclusion"}},
+		{"a rival of a holder whose nodes kept their data", func(h *History) { loseEarly(h, 309*ms, Silent) }, []string{"exclusion", "holders"}},
+		{"a rival of a holder that was renewed after the loss of data", func(h *History) {
+			loseEarly(h, 309*ms, Forgetful)
+			h.Obstacles[0].From = 200 * ms
+		}, []string{"exclusion"}},
+		{"a rival of a holder that was paused before the loss of data", func(h *History) {
+			loseEarly(h, 301*ms, Forgetful)
+			h.Faults = append(h.Faults, Fault{Name: "pause", Process: 1, Active: 302 * ms, Ending: 320 * ms})
+		}, []string{"exclusion"}},
 		{"a rival of a holder that cannot be paused", func(h *History) {
 			loseEarly(h, 309*ms, Forgetful)
 			h.RealTime = false
@@ -186,6 +194,7 @@ func loseEarly(h *History, seen time.Duration, cause ObstacleKind) {
 	a := held(1, 1, 300*ms, 320*ms, "c")
 	a.Lost = true
 	a.Seen = seen
+	a.TTL = 100 * ms
 	h.Add(a)
 	h.Add(held(2, 2, 310*ms, 330*ms, "c"))
 	h.Obstacles = []Obstacle{during(cause, 1, 305*ms, 400*ms)}

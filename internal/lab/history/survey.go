@@ -15,7 +15,8 @@ type survey struct {
 
 	stalls     map[int][]Span // caches stallsOf
 	members    Index[Member]
-	dataLosses Index[Obstacle]
+	dataLosses Index[Obstacle] // by when they can destroy a key
+	pauses     Index[Fault]    // by when they were certainly in effect
 	calms      []Span
 }
 
@@ -39,8 +40,12 @@ func (u *keyUse) add(other keyUse) {
 // takeSurvey sets h.survey.
 func (h *History) takeSurvey() {
 	keepsData := func(o Obstacle) bool { return o.Kind != Forgetful }
+	losses := slices.DeleteFunc(slices.Clone(h.Obstacles), keepsData)
+	pauses := slices.DeleteFunc(slices.Clone(h.Faults), func(f Fault) bool { return f.Name != "pause" })
+
 	h.survey = survey{
-		dataLosses:    NewIndex(slices.DeleteFunc(slices.Clone(h.Obstacles), keepsData), func(o Obstacle) Span { return o.Span }),
+		dataLosses:    NewIndex(losses, func(o Obstacle) Span { return Span{o.From, max(o.From, o.LastGrant)} }),
+		pauses:        NewIndex(pauses, func(f Fault) Span { return Span{f.Active, f.Ending} }),
 		uses:          map[string]*keyUse{},
 		joined:        map[string]string{},
 		suspectTokens: map[uint64]bool{},

@@ -209,6 +209,7 @@ func (r *run) endRecordsOf(process int) {
 		if a.Process == process {
 			// It may have died at any time since its last report, so it cannot be said to have outlived its lease.
 			a.Ended = min(r.Now(), max(a.Trusted, a.Returned))
+			a.TTL = r.TTL
 			r.History.Add(a)
 			r.announceViolations(a, a.Ended)
 			delete(r.holding, leaseOf(a))

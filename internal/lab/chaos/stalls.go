@@ -100,8 +100,8 @@ func findStall(beats []time.Duration, missed time.Duration) *history.Stall {
 	return nil
 }
 
-// stallText describes the stalls that no fault explains, or returns "" if there were none.
-func (r *Report) stallText() string {
+// StallText describes the stalls that no fault explains, or returns "" if there were none.
+func (r *Report) StallText() string {
 	stalls := r.unplannedStalls()
 	if len(stalls) == 0 {
 		return ""

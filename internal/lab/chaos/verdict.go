@@ -16,7 +16,7 @@ func (r *Report) Summary() string {
 	if r.Verdict.Outcome == history.Fail { // Only other verdicts could be mistaken to cover those faults.
 		missed = ""
 	}
-	return r.Conclusion + injected + missed + r.outageText() + r.stallText()
+	return r.Conclusion + injected + missed + r.outageText() + r.StallText()
 }
 
 // outageText returns "" unless there was an outage, or a fault on nodes that could have caused one.

@@ -4,6 +4,7 @@
 package logqueue
 
 import (
+	"context"
 	"sync"
 	"time"
 )
@@ -36,10 +37,23 @@ func New[Line any](limit int, write func(Line), dropNotice func(dropped int) Lin
 func (q *Queue[Line]) Add(line Line) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if len(q.lines) == q.limit {
+	if len(q.lines) >= q.limit {
 		q.dropped++
 		return
 	}
+	q.push(line)
+}
+
+// Keep is like Add, but queues the line even if the queue is full. It is for the few lines that must not be lost.
+func (q *Queue[Line]) Keep(line Line) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.noteDropped()
+	q.push(line)
+}
+
+// push queues a line, and starts the goroutine if necessary. mu must be held.
+func (q *Queue[Line]) push(line Line) {
 	q.lines = append(q.lines, line)
 	if q.drained == nil {
 		q.drained = make(chan struct{})
@@ -50,6 +64,13 @@ func (q *Queue[Line]) Add(line Line) {
 // Flush blocks until all lines have been written or [FlushTimeout] elapses. It reports whether all
 // lines were written.
 func (q *Queue[Line]) Flush() bool {
+	ctx, cancel := context.WithTimeout(context.Background(), FlushTimeout)
+	defer cancel()
+	return q.Wait(ctx)
+}
+
+// Wait is like Flush, but gives up only when ctx is done.
+func (q *Queue[Line]) Wait(ctx context.Context) bool {
 	q.mu.Lock()
 	drained := q.drained
 	q.mu.Unlock()
@@ -59,7 +80,7 @@ func (q *Queue[Line]) Flush() bool {
 	select {
 	case <-drained:
 		return true
-	case <-time.After(FlushTimeout):
+	case <-ctx.Done():
 		return false
 	}
 }
@@ -78,14 +99,20 @@ func (q *Queue[Line]) drain() {
 func (q *Queue[Line]) take() []Line {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	q.noteDropped()
 	lines := q.lines
-	if q.dropped > 0 {
-		lines = append(lines, q.dropNotice(q.dropped))
-	}
-	q.lines, q.dropped = nil, 0
+	q.lines = nil
 	if len(lines) == 0 {
 		close(q.drained)
 		q.drained = nil
 	}
 	return lines
+}
+
+// noteDropped queues a notice for the lines that have been dropped, if any. mu must be held.
+func (q *Queue[Line]) noteDropped() {
+	if q.dropped > 0 {
+		q.lines = append(q.lines, q.dropNotice(q.dropped))
+		q.dropped = 0
+	}
 }

@@ -24,9 +24,9 @@ type runPrinter struct {
 }
 
 func newRunPrinter(stdout, stderr io.Writer, asJSON bool) *runPrinter {
-	p := &runPrinter{stdout: stdout, stderr: stderr, json: asJSON, show: plainEvents(stderr)}
+	p := &runPrinter{stdout: stdout, stderr: stderr, json: asJSON, show: plainEvents(lossy(stderr))}
 	if asJSON {
-		p.show = jsonEvents(stdout)
+		p.show = jsonEvents(lossy(stdout))
 	}
 	return p
 }
@@ -39,16 +39,16 @@ func (p *runPrinter) event(e chaos.Event) {
 		p.show(e)
 	case command.IsLibraryLog(e.Output.Text): // only in the report
 	case e.Output.Stream == "stdout":
-		fmt.Fprint(p.stdout, e.Output.Text)
+		fmt.Fprint(lossy(p.stdout), e.Output.Text)
 	default:
-		fmt.Fprint(p.stderr, e.Output.Text)
+		fmt.Fprint(lossy(p.stderr), e.Output.Text)
 	}
 }
 
 // verdict prints the verdict. It must remain the last JSON object, so later events go to stderr.
 func (p *runPrinter) verdict(r *command.Report) {
 	p.printed = r.Verdict.Outcome
-	p.show = plainEvents(p.stderr)
+	p.show = plainEvents(lossy(p.stderr))
 	if p.json {
 		printVerdict(p.stdout, &r.Report, r.Tested)
 	} else {

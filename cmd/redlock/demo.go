@@ -28,8 +28,10 @@ func newDemo() *cobra.Command {
 			if nodes.Layout != testbed.Independent {
 				return fmt.Errorf("the demo runs only on independent nodes: try redlock chaos %s", nodes.Layout)
 			}
-			chooseKind(cmd, &nodes)
-			return withFallback(cmd, &nodes, func() error { return runDemo(cmd, nodes, asJSON) })
+			return withConsole(cmd, func() error {
+				chooseKind(cmd, &nodes)
+				return withFallback(cmd, &nodes, func() error { return runDemo(cmd, nodes, asJSON) })
+			})
 		},
 	}
 
@@ -42,7 +44,7 @@ func newDemo() *cobra.Command {
 func runDemo(cmd *cobra.Command, nodes testbed.Spec, asJSON bool) error {
 	ctx, stop := context.WithCancelCause(cmd.Context())
 	defer stop(nil)
-	out := bufio.NewWriter(cmd.OutOrStdout())
+	out := bufio.NewWriter(lossy(cmd.OutOrStdout()))
 	defer out.Flush()
 
 	s := &story{out: out, paint: paletteFor(cmd.OutOrStdout()), nodes: nodes}
@@ -72,9 +74,9 @@ func runDemo(cmd *cobra.Command, nodes testbed.Spec, asJSON bool) error {
 	}
 
 	if asJSON {
-		printVerdict(out, report, nil)
+		printVerdict(cmd.OutOrStdout(), report, nil)
 	} else {
-		fmt.Fprintf(out, "\n%s", verdictText(report, s.paint))
+		fmt.Fprintf(cmd.OutOrStdout(), "\n%s", verdictText(report, s.paint))
 	}
 	return verdictEnding(report.Verdict, err)
 }

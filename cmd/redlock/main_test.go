@@ -25,7 +25,7 @@ import (
 
 func TestMain(m *testing.M) {
 	inherited.Reset()
-	if len(os.Args) > 1 && (os.Args[1] == benchWorker || os.Args[1] == runner.WatchdogVerb) {
+	if len(os.Args) > 1 && (os.Args[1] == benchWorker || os.Args[1] == chaosWorker || os.Args[1] == runner.WatchdogVerb) {
 		os.Exit(run())
 	}
 	_ = flag.Set("test.parallel", "8") // the scripts mostly wait

@@ -18,7 +18,7 @@ func paletteFor(w io.Writer) palette {
 
 // isTerminal reports whether w is a terminal that supports redrawing lines.
 func isTerminal(w io.Writer) bool {
-	f, ok := w.(*os.File)
+	f, ok := unqueued(w).(*os.File)
 	return ok && term.IsTerminal(int(f.Fd())) && os.Getenv("TERM") != "dumb"
 }
 

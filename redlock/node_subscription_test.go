@@ -262,3 +262,38 @@ func TestResubscribeAfterARestartBehindAProxy(t *testing.T) {
 		expectWanted(t, lease, s.process(), 6*time.Second) // The uptime may be a second too long.
 	})
 }
+
+// A router that chooses by SNI stops answering the handshakes for a process's own name. Every kind of connection
+// moves to the node's other name, whether the open ones are closed or fall silent.
+func TestConnectionsPassAHungName(t *testing.T) {
+	for name, isClosed := range map[string]bool{"closed": true, "silent": false} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newOutageSite(t, 0, 100*time.Microsecond)
+			rival := s.process()
+			s.alias = "alias:6379"
+			l := s.process()
+			held := testutil.Lock(t, l, "held")
+			held.Wanted()
+			time.Sleep(2 * time.Second)
+
+			s.aliasHangs.Store(true)
+			if isClosed {
+				s.servers[0].Reset()
+			} else {
+				s.era.Add(1)
+			}
+			lease, err := l.WithMaxWait(redlock.DefaultTTL).Lock(t.Context(), "k")
+			if err != nil {
+				t.Fatalf("%s: %v", name, err)
+			}
+
+			expectWanted(t, lease, rival, 30*time.Second)
+			if _, err := l.Check(t.Context()); err != nil {
+				t.Errorf("%s: %v", name, err)
+			}
+			if isClosed && held.Err() != nil {
+				t.Errorf("%s: %v", name, held.Err())
+			}
+		})
+	}
+}

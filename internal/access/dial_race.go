@@ -47,9 +47,7 @@ func DialInOrder(ctx context.Context, addrs []string, hedge time.Duration, dial 
 
 		if current.err == nil {
 			race.abandonAfter(i)
-			if !current.hasOvertaken {
-				routeOf(ctx).recordInTurn()
-			}
+			routeOf(ctx).hasOvertaken.Store(current.hasOvertaken)
 			return current.conn, errs
 		}
 		errs = append(errs, current.err)
@@ -81,8 +79,8 @@ type pendingDial struct {
 	hasOvertaken bool // it has stopped waiting for an earlier dial's handshake
 }
 
-// awaitTurn blocks until every dial before d that has reached the same server has failed or has taken too long,
-// or until ctx is done.
+// awaitTurn blocks until every dial before d that has reached the same server has failed, d may overtake it, or
+// ctx is done.
 //
 // A node's addresses often lead to one server, as a host name and its IP address do. If the first dial is only
 // queuing behind a fleet's handshakes, a second handshake would double that queue, and cost the fleet its leases (R9).
@@ -96,7 +94,7 @@ func (r *dialRace) awaitTurn(ctx context.Context, d *pendingDial, server string)
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-time.After(time.Until(routeOf(ctx).overtakeAt(r.began))):
+		case <-mayOvertake(ctx):
 			d.hasOvertaken = true
 		case <-e.done:
 			if e.err == nil {
@@ -109,26 +107,24 @@ func (r *dialRace) awaitTurn(ctx context.Context, d *pendingDial, server string)
 	return ctx.Err()
 }
 
-// LongestQueue is the longest queue of handshakes at a server that leases are guaranteed to survive.
-const LongestQueue = 6 * time.Second
+type overtakeKey struct{}
 
-// overtakeAt returns when a dial that began at the given time stops waiting for the handshake of an earlier address.
-// The limit spans the route's dials, because those of subscriptions and health checks give up sooner.
-func (r *Route) overtakeAt(began time.Time) time.Time {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	if r.waitingSince.IsZero() {
-		r.waitingSince = began
-	}
-	return r.waitingSince.Add(LongestQueue)
+// OvertakeAfter returns a context for a dial whose later addresses wait at most d from now for the handshake of an
+// earlier one.
+func OvertakeAfter(ctx context.Context, d time.Duration) context.Context {
+	return context.WithValue(ctx, overtakeKey{}, time.Now().Add(d))
 }
 
-// recordInTurn records that a dial has succeeded without overtaking another, so that the next wait starts over.
-func (r *Route) recordInTurn() {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.waitingSince = time.Time{}
+// mayOvertake returns a channel that is ready once a dial may overtake an earlier one, or nil if it never may.
+func mayOvertake(ctx context.Context) <-chan time.Time {
+	// The earlier address has been shown to hang. Subscriptions and health checks give up too soon to find that out.
+	if routeOf(ctx).hasOvertaken.Load() {
+		return time.After(0)
+	}
+	if at, ok := ctx.Value(overtakeKey{}).(time.Time); ok {
+		return time.After(time.Until(at))
+	}
+	return nil
 }
 
 var errNeedlessDial = errors.New("an earlier address has reached the same server")

@@ -10,7 +10,6 @@ import (
 	"net/http/httptest"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -57,39 +56,7 @@ func TestOneHandshakePerServer(t *testing.T) {
 	}
 }
 
-// A router that chooses by SNI leads a node's first name to a server that hangs. The second name waits for the
-// longest queue of handshakes, even if each dial gives up sooner. It waits again once the first name has worked.
-func TestHungHandshakeDoesNotBlockAnotherName(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		route := new(Route)
-		// waited returns how long the second name waits during a dial with the given limit.
-		waited := func(limit time.Duration) (time.Duration, error) {
-			ctx, cancel := context.WithTimeout(WithRoute(t.Context(), route, limit), limit)
-			defer cancel()
-			race := &dialRace{began: time.Now()}
-			hung := &pendingDial{done: make(chan struct{})}
-			_ = race.awaitTurn(ctx, hung, "router")
-			err := race.awaitTurn(ctx, &pendingDial{earlier: []*pendingDial{hung}}, "router")
-			return time.Since(race.began), err
-		}
-		expect := func(limit, want time.Duration, wantErr error) {
-			t.Helper()
-			if got, err := waited(limit); got != want || err != wantErr {
-				t.Errorf("got %v after %v, want %v after %v", err, got, wantErr, want)
-			}
-		}
-
-		expect(time.Second, time.Second, context.DeadlineExceeded)
-		expect(time.Minute, LongestQueue-time.Second, nil)
-		expect(time.Second, 0, nil)
-
-		_, _ = DialInOrder(WithRoute(t.Context(), route, 0), []string{"first", "second"}, time.Second,
-			func(context.Context, string) (net.Conn, error) { return new(net.TCPConn), nil })
-		expect(time.Minute, LongestQueue, nil)
-	})
-}
-
-// Once that wait is over, no later dial starts another while the first name still hangs.
+// A router that chooses by SNI leads a node's first name to a server that hangs. The second name overtakes it.
 func TestSecondNameBehindARouter(t *testing.T) {
 	const hung, working = "hung.example.com", "example.com"
 	hasBegun := make(chan struct{})
@@ -105,8 +72,7 @@ func TestSecondNameBehindARouter(t *testing.T) {
 	router.StartTLS()
 	t.Cleanup(router.Close)
 
-	ctx := WithRoute(t.Context(), new(Route), 0)
-	overdue := routeOf(ctx).overtakeAt(time.Now().Add(-LongestQueue))
+	ctx := OvertakeAfter(t.Context(), 0)
 	giveUp := make(chan context.CancelFunc, 1)
 	conn, errs := DialInOrder(ctx, []string{hung, working}, 0, func(ctx context.Context, name string) (net.Conn, error) {
 		ctx, cancel := context.WithTimeout(ctx, time.Minute)
@@ -126,8 +92,4 @@ func TestSecondNameBehindARouter(t *testing.T) {
 		t.Fatal(errs)
 	}
 	_ = conn.Close()
-
-	if got := routeOf(ctx).overtakeAt(time.Now()); !got.Equal(overdue) {
-		t.Errorf("the next dial would wait for %v", time.Until(got))
-	}
 }

@@ -67,6 +67,14 @@ func beforeHandshake(ctx context.Context, f func(ctx context.Context, server str
 	return context.WithValue(ctx, beforeHandshakeKey{}, f)
 }
 
+// AwaitHandshake blocks until a dial that has reached server may start its handshake; see [beforeHandshake].
+func AwaitHandshake(ctx context.Context, server string) error {
+	if f, ok := ctx.Value(beforeHandshakeKey{}).(func(context.Context, string) error); ok {
+		return f(ctx, server)
+	}
+	return nil
+}
+
 // handshake differs from a [tls.Dialer], which would apply the TCP timeout to the handshake too.
 func handshake(ctx context.Context, config *tls.Config, network, addr string) (net.Conn, error) {
 	d := net.Dialer{Timeout: ConnectLimit(ctx) / 3} // TCP takes one of three round trips.
@@ -80,11 +88,9 @@ func handshake(ctx context.Context, config *tls.Config, network, addr string) (n
 		defer time.AfterFunc(patience, f).Stop()
 	}
 
-	if f, ok := ctx.Value(beforeHandshakeKey{}).(func(context.Context, string) error); ok {
-		if err := f(ctx, socket.RemoteAddr().String()); err != nil {
-			_ = socket.Close()
-			return nil, err
-		}
+	if err := AwaitHandshake(ctx, socket.RemoteAddr().String()); err != nil {
+		_ = socket.Close()
+		return nil, err
 	}
 
 	secure := tls.Client(socket, config)

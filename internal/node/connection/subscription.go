@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
-	"github.com/quorumlock/quorumlock/internal/access"
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 )
 
@@ -24,9 +23,13 @@ import (
 // reason, such as a proxy that holds it until a running server is reachable again. Until it has resubscribed,
 // its callers poll, and have no place in a key's queue.
 
-// staggerFactor is how much longer a fleet takes to open one subscription each than it took to
-// reconnect. With 2, chance bursts made renewals overdue, and the candidates for those stalled the server.
-const staggerFactor = 4
+const (
+	// staggerFactor is how much longer a fleet takes to open one subscription each than it took to
+	// reconnect. With 2, chance bursts made renewals overdue, and the candidates for those stalled the server.
+	staggerFactor = 4
+	// longestQueue bounds the delay after a hang. Leases are not guaranteed to survive a longer queue of handshakes.
+	longestQueue = 6 * time.Second
+)
 
 // Purpose is what a subscription is for. A fleet opens them in this order.
 type Purpose int
@@ -55,8 +58,7 @@ func (g *subscriptionGate) stagger(now, took time.Duration, s situation, random 
 		return
 	}
 
-	// A wait that exceeds the longest queue was a hang.
-	period := staggerFactor * min(took-unqueued, access.LongestQueue)
+	period := staggerFactor * min(took-unqueued, longestQueue)
 	if now < g.turnAt(ReadersChannel) { // The fleet is still as large as the earlier queue has shown.
 		period = max(period, g.period)
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -254,5 +255,19 @@ func tryFault(t *testing.T, bed *Bed, f Fault) {
 	at := slices.IndexFunc(bed.servers, func(s *Server) bool { return s.Addr() == now })
 	if got, err := bed.servers[at].Command(t.Context(), "GET", key).Text(); got != "kept" {
 		t.Errorf("after %s, the key is %q: %v", f, got, err)
+	}
+}
+
+// A replica that does not respond may have been promoted, even if the fault is due to end before the first probe.
+func TestSilentReplicaMayBePromoted(t *testing.T) {
+	port, _ := strconv.Atoi(testutil.FreePort(t))
+	replica := &Server{node: newNode(0, port, login{}, nil)}
+	ended, end := context.WithCancel(t.Context())
+	end()
+
+	i := Injection{Active: time.Now()}
+	(&injector{bed: &Bed{}}).watchFailover(ended, &i, []*shard{{servers: []*Server{replica}}})
+	if !i.Promoted.Equal(i.Active) {
+		t.Errorf("no replica was promoted before %v, want %v", i.Promoted, i.Active)
 	}
 }

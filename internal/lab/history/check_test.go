@@ -8,6 +8,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
 const ms = time.Millisecond
@@ -145,6 +147,18 @@ func TestCheck(t *testing.T) {
 			h.Add(gaveUp(false))
 			h.Stalls = []Stall{{Process: 1, Span: Span{330 * ms, 500 * ms}}}
 		}, []string{"recovery"}},
+		{"a waiter behind a process that was killed as it was granted the key", func(h *History) {
+			h.Add(gaveUp(false))
+			h.Stalls = []Stall{{Process: 1, Killed: true, Span: Span{350 * ms, 351 * ms}}}
+		}, nil},
+		{"a waiter behind brief stalls that leave too little time", func(h *History) {
+			h.Add(gaveUp(false))
+			h.Stalls = []Stall{{Process: 1, Span: Span{320 * ms, 350 * ms}}, {Process: 2, Span: Span{360 * ms, 390 * ms}}}
+		}, nil},
+		{"a waiter beside brief stalls that leave enough", func(h *History) {
+			h.Add(gaveUp(false))
+			h.Stalls = []Stall{{Process: 1, Span: Span{330 * ms, 335 * ms}}, {Process: 2, Span: Span{360 * ms, 365 * ms}}}
+		}, []string{"recovery"}},
 		{"a waiter for a key that those processes do not use", func(h *History) {
 			h.Add(gaveUp(true))
 			h.Stalls = []Stall{{Process: 1, Span: Span{330 * ms, 500 * ms}}, {Process: 2, Span: Span{360 * ms, 500 * ms}}}
@@ -154,7 +168,8 @@ func TestCheck(t *testing.T) {
 		{"a rival of a holder whose nodes kept their data", func(h *History) { loseEarly(h, 309*ms, Silent) }, []string{"exclusion", "holders"}},
 		{"a rival of a holder that was renewed after the loss of data", func(h *History) {
 			loseEarly(h, 309*ms, Forgetful)
-			h.Obstacles[0].From = 200 * ms
+			a := h.Attempts[len(h.Attempts)-2]
+			h.Obstacles[0].From = a.Trusted - protocol.WindowLength(a.TTL) - ms
 		}, []string{"exclusion"}},
 		{"a rival of a holder that was paused before the loss of data", func(h *History) {
 			loseEarly(h, 301*ms, Forgetful)

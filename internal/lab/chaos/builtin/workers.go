@@ -184,7 +184,7 @@ func (r *run) listen(w *testbed.Worker, process int) {
 	// A process that was killed could not report its last stall, or the calls that were in progress. One that
 	// crashes on purpose must not excuse the others.
 	if alive > 0 && !w.Succeeded() && !crashed {
-		r.History.AddStall(history.Stall{Process: process, Span: history.Span{From: alive, Until: r.Now()}})
+		r.History.AddStall(history.Stall{Process: process, Killed: true, Span: history.Span{From: alive, Until: r.Now()}})
 	}
 
 	r.mu.Lock()

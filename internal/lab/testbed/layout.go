@@ -168,26 +168,26 @@ func (b *Bed) Settle(ctx context.Context) error {
 	})
 }
 
-// AwaitCalm blocks until every node with replicas has stayed recovered for a while, or ctx is done. It returns
-// when that began, or else the current time. Unlike Settle, it may be called while faults are being injected.
-func (b *Bed) AwaitCalm(ctx context.Context) (since time.Time) {
-	const checks = 20 // Servers that have just been interrupted may take a moment to declare a failure.
-	for passed := 0; passed < checks; {
-		if !timing.Sleep(ctx, probeInterval) {
-			return b.now()
-		}
+// AwaitCalm blocks until every node with replicas has recovered from an interruption that has just ended, or ctx is
+// done. It returns when that was seen, or else the current time. Unlike Settle, it may be called while faults are being
+// injected. The nodes may then be whole only for the moment between two faults, so a check by Settle counts too.
+func (b *Bed) AwaitCalm(ctx context.Context) time.Time {
+	const declaring = 2 * time.Second // Servers that have just been interrupted may take a moment to declare a failure.
+	earliest := b.now().Add(declaring)
 
+	for pause := declaring; timing.Sleep(ctx, pause); pause = probeInterval {
 		b.settling.Lock()
-		err := b.checkWhole(ctx)
+		if b.wholeAt.Before(earliest) {
+			_ = b.checkWhole(ctx)
+		}
+		wholeAt := b.wholeAt
 		b.settling.Unlock()
-		passed++
-		if err != nil {
-			passed = 0
-		} else if passed == 1 {
-			since = b.now()
+
+		if !wholeAt.Before(earliest) {
+			return wholeAt
 		}
 	}
-	return since
+	return b.now()
 }
 
 // checkWhole returns nil if every shard is ready for a failover. settling must be held.
@@ -197,6 +197,7 @@ func (b *Bed) checkWhole(ctx context.Context) error {
 			return err
 		}
 	}
+	b.wholeAt = b.now()
 	return nil
 }
 

@@ -130,6 +130,7 @@ type Bed struct {
 	containers []*container // all that the bed has created
 
 	settling sync.Mutex // held while the shards are regrouped or checked
+	wholeAt  time.Time  // guarded by settling; when checkWhole last succeeded
 
 	closing sync.Once
 	closed  error

@@ -18,7 +18,7 @@ var (
 	// noQuorum matches the ErrNoQuorum of a call that wanted a lock, after messagePrefix. It captures the key.
 	noQuorum = regexp.MustCompile(`^(?:lock|do|once|resume) (\\*".*?"): .*no quorum`)
 	// notReturned matches the warnings and errors that only quote such an error.
-	notReturned = regexp.MustCompile(`redlock: (still waiting|spread: |the end of a job)|lease lost`)
+	notReturned = regexp.MustCompile(`redlock: (spread: |the end of a job)|lease lost`)
 	// detectsOverrun and loggedKey capture attributes of the warnings about a lost lease.
 	detectsOverrun = regexp.MustCompile(`detects_overrun\W+(true|false)`)
 	loggedKey      = regexp.MustCompile(`\bkey"?[=:] ?("(?:[^"\\]|\\.)*"|\S+)`)
@@ -30,6 +30,7 @@ var (
 type signs struct {
 	warnings    bool      // the library's warnings are not discarded
 	noQuorum    keyCounts // calls that returned ErrNoQuorum
+	waited      keyCounts // calls that could have returned it, but were still waiting
 	timedLoss   keyCounts // leases that were lost during work whose overrun the library would report
 	untimedLoss keyCounts // leases that were lost between Lock and Unlock
 	spreadLoss  bool      // Spread, which times its functions, has lost leases
@@ -51,12 +52,10 @@ func (s *signs) add(text string) {
 		s.spreadLoss = true
 	case strings.Contains(text, "redlock: node is down"): // Every cut causes this warning.
 		s.warnings = true
+	case strings.Contains(text, "redlock: still waiting"):
+		s.waited.addNoQuorum(text)
 	case !notReturned.MatchString(text):
-		for message := range strings.SplitSeq(text, messagePrefix) { // A logger prints joined errors on one line.
-			if key := keyIn(message, noQuorum); key != "" {
-				s.noQuorum.add(key)
-			}
-		}
+		s.noQuorum.addNoQuorum(text)
 	}
 }
 
@@ -96,6 +95,15 @@ func (c *keyCounts) add(key string) {
 	for _, name := range names {
 		if shape := tap.ShapeOf(name); len(*c) < keptShapes || (*c)[shape] > 0 {
 			(*c)[strings.Clone(shape)]++
+		}
+	}
+}
+
+// addNoQuorum adds the key of each ErrNoQuorum in text. A logger prints joined errors on one line.
+func (c *keyCounts) addNoQuorum(text string) {
+	for message := range strings.SplitSeq(text, messagePrefix) {
+		if key := keyIn(message, noQuorum); key != "" {
+			c.add(key)
 		}
 	}
 }

@@ -26,7 +26,7 @@ func newClient(t *testing.T) (*Client, *memory.Node) {
 }
 
 // A lease is renewed and then expires while its client is blocked. The record shows when it really expired,
-// however long the call goes on.
+// however long the call lasts.
 func TestRenewalsAreRecordedDuringACall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		client, n := newClient(t)

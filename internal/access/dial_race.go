@@ -117,12 +117,12 @@ func OvertakeAfter(ctx context.Context, d time.Duration) context.Context {
 
 // mayOvertake returns a channel that is ready once a dial may overtake an earlier one, or nil if it never may.
 func mayOvertake(ctx context.Context) <-chan time.Time {
+	if at, ok := ctx.Value(overtakeKey{}).(time.Time); ok {
+		return time.After(time.Until(at))
+	}
 	// The earlier address has been shown to hang. Subscriptions and health checks give up too soon to find that out.
 	if routeOf(ctx).hasOvertaken.Load() {
 		return time.After(0)
-	}
-	if at, ok := ctx.Value(overtakeKey{}).(time.Time); ok {
-		return time.After(time.Until(at))
 	}
 	return nil
 }

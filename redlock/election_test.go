@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/testutil"
@@ -165,6 +168,28 @@ func TestLeaderAskedByMany(t *testing.T) {
 		nodes.Hang(0, 1)
 		if _, err := l.Leader(t.Context(), "leader"); !errors.Is(err, redlock.ErrNoQuorum) {
 			t.Errorf("without a majority: got %v want ErrNoQuorum", err)
+		}
+	})
+}
+
+// A failed campaign returns the error from Lock. Only the log names Elect, which chaos relies on.
+func TestElectReturnsTheErrorFromLock(t *testing.T) {
+	inBubble(t, 1, func(t *testing.T, nodes *redlocktest.Nodes) {
+		var log strings.Builder
+		l := nodes.Locker(redlock.Config{Logger: slog.New(slog.NewTextHandler(&log, nil))})
+		nodes.Hang(0)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+
+		err := l.Elect(ctx, "k", func(context.Context, uint64) error { return nil })
+		if failed, ok := errors.AsType[*redlock.QuorumError](err); !ok || failed.Op != "lock" {
+			t.Errorf("got %v, want the operation to be lock", err)
+		}
+
+		_ = l.Close()
+		synctest.Wait()
+		if !strings.Contains(log.String(), `reason="redlock: elect `) {
+			t.Errorf("the log does not name Elect: %s", &log)
 		}
 	})
 }

@@ -151,6 +151,9 @@ func (c *call) reportWaiting(why *failure, waited time.Duration, log waitLine) {
 	if !log.admitted {
 		return
 	}
+	if c.campaigns { // This tells chaos that the call never gives up. Callers and observers get the error from Lock.
+		err = l.errorOf(opElect, key, why)
+	}
 	fields := []any{"key", key, "waited", waited.Round(time.Second / 10), "reason", err.Error()}
 	if log.omitted > 0 {
 		fields = append(fields, "omitted", log.omitted)

@@ -266,9 +266,16 @@ func TestResubscribeAfterARestartBehindAProxy(t *testing.T) {
 // A router that chooses by SNI stops answering the handshakes for a process's own name. Every kind of connection
 // moves to the node's other name, whether the open ones are closed or fall silent.
 func TestConnectionsPassAHungName(t *testing.T) {
+	for _, maxTTL := range []time.Duration{redlock.DefaultTTL, redlock.DefaultMaxTTL} {
+		t.Run(maxTTL.String(), func(t *testing.T) { testHungName(t, maxTTL) })
+	}
+}
+
+func testHungName(t *testing.T, maxTTL time.Duration) {
 	for name, isClosed := range map[string]bool{"closed": true, "silent": false} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newOutageSite(t, 0, 100*time.Microsecond)
+			s.setMaxTTL(maxTTL)
 			rival := s.process()
 			s.alias = "alias:6379"
 			l := s.process()
@@ -282,7 +289,7 @@ func TestConnectionsPassAHungName(t *testing.T) {
 			} else {
 				s.era.Add(1)
 			}
-			lease, err := l.WithMaxWait(redlock.DefaultTTL).Lock(t.Context(), "k")
+			lease, err := l.WithMaxWait(maxTTL*7/10).Lock(t.Context(), "k")
 			if err != nil {
 				t.Fatalf("%s: %v", name, err)
 			}

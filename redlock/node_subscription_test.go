@@ -264,9 +264,9 @@ func TestResubscribeAfterARestartBehindAProxy(t *testing.T) {
 }
 
 // A router that chooses by SNI stops answering the handshakes for a process's own name. Every kind of connection
-// moves to the node's other name, whether the open ones are closed or fall silent.
+// moves to the node's other name in time for a lease, whether the open ones are closed or fall silent.
 func TestConnectionsPassAHungName(t *testing.T) {
-	for _, maxTTL := range []time.Duration{redlock.DefaultTTL, redlock.DefaultMaxTTL} {
+	for _, maxTTL := range []time.Duration{redlock.DefaultTTL, redlock.DefaultMaxTTL, 45 * time.Second, 5 * time.Minute} {
 		t.Run(maxTTL.String(), func(t *testing.T) { testHungName(t, maxTTL) })
 	}
 }
@@ -298,7 +298,7 @@ func testHungName(t *testing.T, maxTTL time.Duration) {
 			if _, err := l.Check(t.Context()); err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
-			if isClosed && held.Err() != nil {
+			if held.Err() != nil {
 				t.Errorf("%s: %v", name, held.Err())
 			}
 		})

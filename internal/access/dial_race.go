@@ -47,6 +47,7 @@ func DialInOrder(ctx context.Context, addrs []string, hedge time.Duration, dial 
 
 		if current.err == nil {
 			race.abandonAfter(i)
+			routeOf(ctx).hasBlockedName.Store(false)
 			routeOf(ctx).hasOvertaken.Store(current.hasOvertaken)
 			return current.conn, errs
 		}
@@ -91,6 +92,7 @@ func (r *dialRace) awaitTurn(ctx context.Context, d *pendingDial, server string)
 			continue
 		}
 
+		routeOf(ctx).hasBlockedName.Store(true)
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
@@ -146,8 +148,10 @@ func (r *dialRace) run(ctx context.Context, d *pendingDial, addr string) {
 	d.conn, d.err = r.dial(ctx, addr)
 	onResult(d.err == nil)
 
-	if d.err == nil && r.limit > 0 {
-		// A hung handshake at an earlier address must not hold up this connection.
+	// A hung handshake at an earlier address must not hold up this connection.
+	if d.err == nil && d.hasOvertaken {
+		r.cancel()
+	} else if d.err == nil && r.limit > 0 {
 		time.AfterFunc(r.limit-time.Since(r.began), r.cancel)
 	}
 }

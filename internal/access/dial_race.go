@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -30,6 +31,7 @@ func DialInOrder(ctx context.Context, addrs []string, hedge time.Duration, dial 
 		cancel:     cancel,
 		handshakes: newAnyOf(ctx, len(addrs)),
 		began:      time.Now(),
+		hedge:      hedge,
 		limit:      ConnectLimit(ctx),
 	}
 
@@ -48,7 +50,7 @@ func DialInOrder(ctx context.Context, addrs []string, hedge time.Duration, dial 
 		if current.err == nil {
 			race.abandonAfter(i)
 			routeOf(ctx).hasBlockedName.Store(false)
-			routeOf(ctx).hasOvertaken.Store(current.hasOvertaken)
+			routeOf(ctx).hasOvertaken.Store(current.hasOvertaken.Load())
 			return current.conn, errs
 		}
 		errs = append(errs, current.err)
@@ -65,6 +67,7 @@ type dialRace struct {
 	cancel     context.CancelFunc // aborts the dials in progress
 	handshakes *anyOf             // reports a hung TLS handshake only once no other dial is promising
 	began      time.Time
+	hedge      time.Duration  // the timeout for one round trip
 	limit      time.Duration  // the result of [ConnectLimit]
 	started    []*pendingDial // in the order of addrs
 }
@@ -77,7 +80,7 @@ type pendingDial struct {
 	done         chan struct{}
 	conn         net.Conn
 	err          error
-	hasOvertaken bool // it has stopped waiting for an earlier dial's handshake
+	hasOvertaken atomic.Bool // it has stopped waiting for an earlier dial's handshake
 }
 
 // awaitTurn blocks until every dial before d that has reached the same server has failed, d may overtake it, or
@@ -97,7 +100,7 @@ func (r *dialRace) awaitTurn(ctx context.Context, d *pendingDial, server string)
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-mayOvertake(ctx):
-			d.hasOvertaken = true
+			d.hasOvertaken.Store(true)
 		case <-e.done:
 			if e.err == nil {
 				return errNeedlessDial
@@ -148,12 +151,17 @@ func (r *dialRace) run(ctx context.Context, d *pendingDial, addr string) {
 	d.conn, d.err = r.dial(ctx, addr)
 	onResult(d.err == nil)
 
-	// A hung handshake at an earlier address must not hold up this connection.
-	if d.err == nil && d.hasOvertaken {
-		r.cancel()
-	} else if d.err == nil && r.limit > 0 {
-		time.AfterFunc(r.limit-time.Since(r.began), r.cancel)
+	if d.err != nil || r.limit <= 0 {
+		return
 	}
+
+	// A hung handshake at an earlier address must not hold up this connection. A slow node's limit is as long as
+	// a lease, so an address that has been overtaken gets only the usual three timeouts.
+	limit := r.limit
+	if d.hasOvertaken.Load() {
+		limit = min(limit, 3*r.hedge)
+	}
+	time.AfterFunc(limit-time.Since(r.began), r.cancel)
 }
 
 // abandonAfter cancels the dials after the winner, waits for them, and closes their connections.

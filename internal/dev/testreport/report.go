@@ -92,15 +92,26 @@ func (r *report) onTest(e event) {
 		return
 	case "pass":
 		r.finished[id] = max(r.finished[id], e.Elapsed)
+		r.printPanic(r.running[id])
 	case "fail":
 		r.finished[id], r.failed[id] = max(r.finished[id], e.Elapsed), nil
 		fmt.Fprint(r.out, strings.Join(r.running[id], ""))
 	case "skip":
 		r.skipped[id] = lastMessage(r.running[id])
+		r.printPanic(r.running[id])
 	default:
 		return
 	}
 	delete(r.running, id)
+}
+
+// printPanic prints a test's output from the start of a panic. go test attributes a timeout to the last test that has
+// reported its result, not to the one that hangs.
+func (r *report) printPanic(output []string) {
+	isPanic := func(line string) bool { return strings.HasPrefix(line, "panic: ") }
+	if i := slices.IndexFunc(output, isPanic); i >= 0 {
+		fmt.Fprint(r.out, strings.Join(output[i:], ""))
+	}
 }
 
 // lastMessage returns the last line that a skipped test logged, if there is one.

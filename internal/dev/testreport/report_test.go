@@ -46,6 +46,9 @@ func TestReport(t *testing.T) {
 	// This is all that go test reports about a test that crashes the process.
 	r.Write([]byte(`{"Action":"output","Package":"sample","Test":"TestCrashes","Output":"last words\n"}
 {"Action":"fail","Package":"sample"}
+{"Action":"output","Package":"sample","Test":"TestBesideAHang","Output":"panic: test timed out after 1s\n"}
+{"Action":"output","Package":"sample","Test":"TestBesideAHang","Output":"the goroutines\n"}
+{"Action":"pass","Package":"sample","Test":"TestBesideAHang"}
 {"Action":"pass","Package":"sample","Test":"TestSecond","Elapsed":700}
 {"Action":"pass","Package":"sample","Test":"TestFirst/parallel","Elapsed":900}
 {"Action":"target","Output":"lint","Elapsed":61}
@@ -57,7 +60,7 @@ make says goodbye
 	rest := got
 	for _, want := range []string{
 		"make says hello\n", "got 1, want 2\n", "--- FAIL: TestWrong", "--- UNFINISHED: sample TestCrashes\n", "last words\n",
-		"make says goodbye\n",
+		"panic: test timed out after 1s\nthe goroutines\n", "make says goodbye\n",
 		"Skipped tests: 1\n  sample TestNeedsDocker\n", ": no Docker engine\n", "check-all: 1\n",
 		"61 s  lint\n", "900.0 s  sample TestFirst\n", "700.0 s  sample TestSecond\n",
 		"Failed tests: 1\n  sample TestWrong\n",

@@ -157,7 +157,9 @@ func (p *process) probeKeptKeys(ctx context.Context) {
 	s := p.site
 	for timing.Sleep(ctx, 500*time.Millisecond) {
 		for _, key := range s.keptKeys() {
-			s.clients.truce.RLock()
+			if !s.clients.truce.TryRLock() { // Waiting would deadlock a test that stops this process during the truce.
+				break
+			}
 			lease, err := p.locker.TryLock(ctx, key)
 			s.clients.truce.RUnlock()
 			if err != nil {

@@ -156,7 +156,7 @@ func (r *dialRace) run(ctx context.Context, d *pendingDial, addr string) {
 	}
 
 	// A hung handshake at an earlier address must not hold up this connection. A slow node's limit is as long as
-	// a lease, so an address that has been overtaken gets only the usual three timeouts.
+	// a lease, so an address that has been overtaken gets only the usual three timeouts from the start of the race.
 	limit := r.limit
 	if d.hasOvertaken.Load() {
 		limit = min(limit, 3*r.hedge)

@@ -27,7 +27,8 @@ func TestGoDocWorksInAUsersModule(t *testing.T) {
 			checked++
 			command := exec.Command("go", strings.Fields(found[1])...)
 			command.Dir = dir
-			command.Env = append(os.Environ(), "GOWORK=off")
+			// go doc runs go list -m all, which looks up even modules that no package uses. With -e, that works offline.
+			command.Env = append(os.Environ(), "GOWORK=off", "GOPROXY=off", "GOFLAGS=-e")
 			if out, err := command.CombinedOutput(); err != nil {
 				t.Errorf("%s: go %s: %v: %s", file, found[1], err, out)
 			}

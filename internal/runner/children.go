@@ -21,8 +21,9 @@ var children = struct {
 // startChild starts a process that inherits the given files under their current descriptor numbers.
 // Unless it returns an error, the caller must call waitChild.
 //
-// If there are such files, cmd's standard streams must be this process's own, or closed. In the child,
-// package syscall may overwrite the descriptor after the highest one that it was given.
+// If there are such files, cmd must use this process's own standard streams. For any other stream,
+// including the /dev/null that replaces a nil one, package syscall may use the next higher descriptor as
+// scratch space in the child, and so overwrite an inherited file.
 func startChild(cmd *exec.Cmd, inherited ...*os.File) error {
 	children.mu.Lock()
 	defer children.mu.Unlock()

@@ -22,8 +22,8 @@ var children = struct {
 // Unless it returns an error, the caller must call waitChild.
 //
 // If there are such files, cmd must use this process's own standard streams. For any other stream,
-// including the /dev/null that replaces a nil one, package syscall may use the next higher descriptor as
-// scratch space in the child, and so overwrite an inherited file.
+// including the /dev/null that replaces a nil one, package syscall may use the descriptor after that
+// stream's as scratch space in the child, and so overwrite an inherited file.
 func startChild(cmd *exec.Cmd, inherited ...*os.File) error {
 	children.mu.Lock()
 	defer children.mu.Unlock()

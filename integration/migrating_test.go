@@ -376,7 +376,8 @@ func TestBesideAHandWrittenLock(t *testing.T) {
 // An expiry frees a lock that its holder has forgotten, and Redis keeps the key for as long as it says.
 func TestTranslatedExpiry(t *testing.T) {
 	t.Parallel()
-	addrs, plain := start(t, testbed.Spec{Nodes: 1}).Addrs(), redlock.Config{Mode: redlock.Plain}
+	addrs := start(t, testbed.Spec{Nodes: 1}).Addrs()
+	plain := redlock.Config{Mode: redlock.Plain, NodeTimeout: usual.NodeTimeout}
 	forgotten := lock(t, dial(t, addrs, plain).WithExpiry(time.Second), "k")
 	other := dial(t, addrs, plain)
 	lease := lock(t, other, "k")
@@ -421,7 +422,7 @@ func TestUniversalClientPerMaster(t *testing.T) {
 	}
 	wantErr(t, bed.Nodes()[0].Kill(t.Context()), nil)
 
-	locker, err := redlock.New(clients, redlock.Config{Mode: redlock.Plain})
+	locker, err := redlock.New(clients, redlock.Config{Mode: redlock.Plain, NodeTimeout: usual.NodeTimeout})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -491,7 +492,7 @@ func TestWaitLikeObtain(t *testing.T) {
 func TestFailEarly(t *testing.T) {
 	t.Parallel()
 	ctx, key, d, nodes := t.Context(), "k", time.Minute, start(t, testbed.Spec{Nodes: 1})
-	locker := dial(t, nodes.Addrs(), redlock.Config{Mode: redlock.Plain})
+	locker := dial(t, nodes.Addrs(), redlock.Config{Mode: redlock.Plain, NodeTimeout: usual.NodeTimeout})
 	lock(t, locker.WithExpiry(time.Second), key)
 	obtain := func() error {
 		lease, err := lockOrFailEarly(ctx, locker, key, d)
@@ -575,7 +576,8 @@ func TestReusedMutex(t *testing.T) {
 // Holder replaces EXISTS, even in Plain mode.
 func TestHolderShowsWhetherAKeyIsLocked(t *testing.T) {
 	t.Parallel()
-	addrs, plain := start(t, testbed.Spec{Nodes: 1}).Addrs(), redlock.Config{Mode: redlock.Plain}
+	addrs := start(t, testbed.Spec{Nodes: 1}).Addrs()
+	plain := redlock.Config{Mode: redlock.Plain, NodeTimeout: usual.NodeTimeout}
 	lock(t, dial(t, addrs, plain), "locked")
 	other := dial(t, addrs, plain)
 	for key, want := range map[string]bool{"locked": true, "free": false} {

@@ -46,6 +46,10 @@ func TestFirstExampleOfTheREADME(t *testing.T) {
 	if out, err := exec.Command("redlock", strings.Fields(args)...).CombinedOutput(); err != nil {
 		t.Fatalf("redlock %s: %v\n%s", args, err, out)
 	}
+
+	// A node that lags may keep the first run's key for its TTL, and the second run needs every remaining node.
+	// TestServersOfTheREADME runs the program with its own settings.
+	source = replaceInProgram(t, source, `MaxWait: 10 \* time\.Second`, "MaxWait: time.Minute, NodeTimeout: 5 * time.Second")
 	program := buildProgram(t, source)
 	wantPrinted(t, program, output)
 

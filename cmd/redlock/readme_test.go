@@ -47,9 +47,10 @@ func TestFirstExampleOfTheREADME(t *testing.T) {
 		t.Fatalf("redlock %s: %v\n%s", args, err, out)
 	}
 
-	// A node that lags may keep the first run's key for its TTL, and the second run needs every remaining node.
+	// MaxWait must exceed the TTL of 10 s: a node that lags may keep the first run's key, and the second run needs
+	// every remaining node. It must stay below the restart wait of 36 s, or the program would succeed without init.
 	// TestServersOfTheREADME runs the program with its own settings.
-	source = replaceInProgram(t, source, `MaxWait: 10 \* time\.Second`, "MaxWait: time.Minute, NodeTimeout: 5 * time.Second")
+	source = replaceInProgram(t, source, `MaxWait: 10 \* time\.Second`, "MaxWait: 25 * time.Second, NodeTimeout: 5 * time.Second")
 	program := buildProgram(t, source)
 	wantPrinted(t, program, output)
 

@@ -18,6 +18,8 @@ func StopTimer(lease *Lease) {
 
 // RecordStall makes l believe that its process has just been stalled for d.
 func RecordStall(l *Locker, d time.Duration) {
+	l.mu.Lock() // Otherwise, scheduleWatch could replace the due time before it has fired.
+	defer l.mu.Unlock()
 	now := clock.Now().Mono()
 	l.lag.Expect(now - d)
 	l.lag.Fired(now)

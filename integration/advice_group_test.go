@@ -552,5 +552,5 @@ func (s *site) joinCluster(m, master *machine) {
 	bus := master.must("CONFIG", "GET", "cluster-port")
 	m.must("CLUSTER", "MEET", master.host, master.port, s.quote(bus, `\d+`))
 	s.await("the server to join", func() error { return m.do("CLUSTER", "REPLICATE", master.must("CLUSTER", "MYID")).Err() })
-	s.await("the full sync", func() error { return m.shows("master_link_status:up", "INFO", "replication") })
+	s.awaitReplica(master, m)
 }

@@ -213,7 +213,7 @@ func (s *site) setUpSentinel() {
 	}
 	startEmpty(s.servers()...)
 	for _, replica := range s.servers()[1:] {
-		s.await("a replica", func() error { return replica.shows("master_link_status:up", "INFO", "replication") })
+		s.awaitReplica(s.servers()[0], replica)
 	}
 	for _, m := range s.sentinels() {
 		m.ownConf = own(files[1]) + m.ownConf
@@ -223,6 +223,14 @@ func (s *site) setUpSentinel() {
 	for _, m := range s.sentinels() {
 		s.await("the Sentinels to meet", func() error { return m.shows("OK 3 usable", "SENTINEL", "CKQUORUM", "main") })
 	}
+}
+
+// awaitReplica waits until both servers consider the replica to be in sync. Either may be the first to do so.
+func (s *site) awaitReplica(master, replica *machine) {
+	s.t.Helper()
+	online := fmt.Sprintf("port=%d,state=online", replica.port)
+	s.await("the full sync", func() error { return replica.shows("master_link_status:up", "INFO", "replication") })
+	s.await("the master to list its replica", func() error { return master.shows(online, "INFO", "replication") })
 }
 
 // setUpCluster forms the manual's cluster, but with the given number of replicas per shard.

@@ -260,7 +260,7 @@ func TestMixedDatabasesBesideAnotherName(t *testing.T) {
 	})
 }
 
-// An older client has begun to set up the unused databases, so they are no longer empty.
+// A client has begun to set up the unused databases, so they are no longer empty.
 func TestMistypedDatabasesWithSettings(t *testing.T) {
 	inDatabaseSites(t, func(s databaseSite) {
 		ready(s, s.addrs(2, 2, 2), brief)
@@ -271,7 +271,7 @@ func TestMistypedDatabasesWithSettings(t *testing.T) {
 	})
 }
 
-// An older client with the same list has once taken over, so the unused databases contain superseded servers.
+// The unused databases contain superseded servers, from a takeover by a client that did not look elsewhere.
 func TestMistypedDatabasesAfterAnEarlierTakeover(t *testing.T) {
 	inDatabaseSites(t, func(s databaseSite) {
 		right := ready(s, s.addrs(2, 2, 2), brief)

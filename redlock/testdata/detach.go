@@ -13,7 +13,7 @@ import (
 
 func main() {
 	ctx := context.Background()
-	locker, err := redlock.Dial(os.Args[1:], redlock.Config{})
+	locker, err := redlock.Dial(os.Args[1:], redlock.Config{Deployment: os.Getenv("REDLOCK_DEPLOYMENT")})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -99,6 +99,22 @@ func TestHeldErrorInOneProcess(t *testing.T) {
 	})
 }
 
+// Another program's lock is not a job, however long it lasts, so a caller does not take its job for done.
+func TestForeignUUIDIsNoJob(t *testing.T) {
+	inEachSetup(t, bothModes(3), func(t *testing.T, setup lockSetup) {
+		nodes := redlocktest.Start(t, setup.nodes)
+		for _, client := range nodes.Clients() {
+			client.Set(t.Context(), "k", "0aa656ca-21f8-43fe-bb0e-9b660c03e452", time.Hour)
+		}
+
+		setup.cfg.Logger = silent
+		err := nodes.Locker(setup.cfg).Once(t.Context(), "k", time.Minute, emptyJob)
+		if held, ok := errors.AsType[*redlock.HeldError](err); !ok || held.Job {
+			t.Errorf("Once = %+v, want a HeldError that is not a job's", err)
+		}
+	})
+}
+
 // A key has no holder if no majority can agree on one. If that depends on an unresponsive node, Holder
 // says so.
 func TestHolderOfAMinority(t *testing.T) {

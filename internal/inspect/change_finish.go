@@ -124,10 +124,12 @@ func (o *operator) repairNextNodes(ctx context.Context, early *inventory) waitRe
 
 // keyOfOldClient returns a key that a client may hold without following the change.
 //
-// Clients of release 1 do not follow configuration changes. They cannot acquire new locks, but
-// may keep renewing the ones they hold. Their keys look like other applications' short-lived keys,
-// except that they outlast the change. The change therefore waits until none of these keys from the
-// early inventory remains.
+// Clients of format 1 (b3b8feb) are unsupported, but their renewals never read the meta key, so no marker
+// stops them. Without this guard, a change would give their key a second holder.
+//
+// They cannot acquire new locks, but may keep renewing the ones they hold. Their keys look like other
+// applications' short-lived keys, except that they outlast the change. The change therefore waits until none
+// of these keys from the early inventory remains.
 func (s inventory) keyOfOldClient(present quorum.Rule, early *inventory) (key string, found bool) {
 	for l, at := range s.locks {
 		_, isEarly := early.locks[l]

@@ -37,7 +37,7 @@ func TestRaiseAndLowerReplicas(t *testing.T) {
 			_, err := l.TryLock(g.Context(), time.Now().String())
 			confirms := replicas > 0
 			if (err != nil) != confirms || g.AdmitsOldReleases(master) == confirms {
-				g.Errorf("Replicas %d, while both replicas lag: got %v; released clients are admitted: %v", replicas, err, g.AdmitsOldReleases(master))
+				g.Errorf("Replicas %d, while both replicas lag: got %v; clients without replica support are admitted: %v", replicas, err, g.AdmitsOldReleases(master))
 			}
 			g.Follow(g.Servers[1], master)
 			g.Follow(g.Servers[2], master)
@@ -115,7 +115,7 @@ func TestMoveToIndependentMasters(t *testing.T) {
 		_, err := rival.Resume(g.Context(), ticket)
 		g.Must(err)
 		if !g.AdmitsOldReleases(g.ByAddr[next[0]].Addressed()) {
-			g.Error("the independent masters refuse released clients")
+			g.Error("the independent masters refuse clients without replica support")
 		}
 	})
 }

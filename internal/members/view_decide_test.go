@@ -180,7 +180,7 @@ func TestLocalAddresses(t *testing.T) {
 	}
 }
 
-// A master name that contains a colon is never dialed as a fallback. The list keeps it, as earlier releases do.
+// A master name that contains a colon is never dialed as a fallback. The list keeps it.
 func TestMasterNameWithAColon(t *testing.T) {
 	name := access.SentinelName("prod:locks")
 	if !IsLocal(name) {

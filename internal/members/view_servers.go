@@ -128,8 +128,8 @@ func numberOf(generation string) int64 {
 	return number
 }
 
-// generation returns the server's own generation. It returns "" if the server is empty, or has been given its ID
-// as a new node or by a client that predates generations.
+// generation returns the server's own generation. It returns "" if the server is empty, has been given its ID as a
+// new node, or has data that predates generations.
 func (i Info) generation() string {
 	own := i.servers.Newest[i.ID]
 	if i.Meta == "" || !i.servers.isNamedBy(own) {

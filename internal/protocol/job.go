@@ -2,8 +2,7 @@ package protocol
 
 import "strings"
 
-// These are the suffixes of a job's note. Older clients recognize a note by [JobPrefix] and
-// display the rest verbatim, so they show both outcomes correctly.
+// These are the suffixes of a job's note. They are stored, so they must not change.
 const (
 	jobEnded  = " has ended"
 	jobFailed = " has failed"

@@ -3,8 +3,8 @@
 --
 -- A key's first reader is stored like any other owner. When a second reader joins, the key's owner
 -- becomes all_readers, and the readers become entries in the sorted set quorumlock:readers:KEY,
--- each scored by its deadline in µs on this node's clock. Other programs and older versions
--- therefore see a key with one ordinary owner.
+-- each scored by its deadline in µs on this node's clock. Other programs therefore
+-- see a key with one ordinary owner.
 --
 -- Rules:
 --   R11 Each reader renews only its own entry. The key expires exactly when its last reader does.

@@ -1,6 +1,6 @@
 // Package benchrun benchmarks one client, using the load generator of redlock bench.
 //
-// It must also compile against earlier revisions of the library, so the only packages it may import
+// It must also compile against the last release of the library, so the only packages it may import
 // from this project are redlock and load.
 package benchrun
 

@@ -78,7 +78,7 @@ func TestWaitAndHold(t *testing.T) {
 	})
 }
 
-// Earlier revisions have different internal packages, so this package must not import them.
+// The last release may have different internal packages, so this package must not import them.
 func TestImports(t *testing.T) {
 	p, err := build.ImportDir(".", 0)
 	if err != nil {

@@ -14,7 +14,7 @@ import (
 const ownModule = "github.com/quorumlock/quorumlock"
 
 var linkedModules = []string{ownModule, "github.com/redis/go-redis/v9", "github.com/google/uuid", "github.com/hashicorp/go-multierror",
-	"github.com/hashicorp/errwrap", "github.com/cespare/xxhash/v2", "go.uber.org/atomic", "golang.org/x/sys"}
+	"github.com/hashicorp/errwrap", "github.com/cespare/xxhash/v2", "go.uber.org/atomic", "golang.org/x/sys", "golang.org/x/text"}
 
 // goList returns the output of go list. A test binary that was built for another machine may have no go command.
 func goList(t *testing.T, args ...string) string {
@@ -35,7 +35,7 @@ func goList(t *testing.T, args ...string) string {
 func TestImports(t *testing.T) {
 	out := goList(t, "-deps", "-f", "{{if not .Standard}}{{.Module.Path}} {{.ImportPath}}{{end}}", ".")
 	packages := []string{"clock", "quorum", "redlock", "internal/access", "internal/members", "internal/node", "internal/node/connection",
-		"internal/node/nodeerr", "internal/node/schema", "internal/protocol", "internal/spread", "internal/textfile",
+		"internal/node/nodeerr", "internal/node/schema", "internal/protocol", "internal/spread",
 		"internal/clientcheck", "internal/logqueue", "internal/parallel", "internal/repair",
 		"internal/spread/assign", "internal/supervision", "internal/timing"}
 	for line := range strings.Lines(out) {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/chaos/command"
+	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
 // This file writes the command line that repeats a chaos run.
@@ -90,7 +91,7 @@ func commandText(label, command string) (text string) {
 	const continued = " \\"
 	line := label
 	for _, word := range argument.FindAllString(command, -1) {
-		if len(line+" "+word+continued) > pageWidth {
+		if len(line+" "+word+continued) > report.TerminalWidth {
 			text += line + continued + "\n"
 			line = strings.Repeat(" ", len(label)+2)
 		}

@@ -139,10 +139,7 @@ func (s *story) fault(e chaos.Event) {
 
 	s.killed += len(e.Fault.Nodes)
 	if left := s.nodes.Nodes - s.killed; left > s.nodes.Nodes/2 {
-		victims := "1 node"
-		if s.killed > 1 {
-			victims = fmt.Sprintf("%d nodes", s.killed)
-		}
+		victims := report.Count(s.killed, "node")
 		s.title("Killing %s. %d of %d is still a majority, so locking continues.", victims, left, s.nodes.Nodes)
 	} else {
 		s.title("Killing one more node. %d of %d is not a majority, so locking stops.", left, s.nodes.Nodes)

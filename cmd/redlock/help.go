@@ -10,6 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
 // This file prints the help pages and the help topics. A subcommand's page contains what most users
@@ -18,12 +20,8 @@ import (
 //go:embed help
 var pages embed.FS
 
-const (
-	// pageWidth is the width of the narrowest common terminal.
-	pageWidth = 80
-	// flagsMark is the placeholder for the flags in a page or a topic.
-	flagsMark = "Flags:\n{{FLAGS}}"
-)
+// flagsMark is the placeholder for the flags in a page or a topic.
+const flagsMark = "Flags:\n{{FLAGS}}"
 
 // Flag annotations.
 const (
@@ -143,7 +141,7 @@ func withFlags(text string, flags []*pflag.Flag) string {
 
 	list := ""
 	for _, g := range groups {
-		list += g.Name() + ":\n" + g.FlagUsagesWrapped(pageWidth) + "\n"
+		list += g.Name() + ":\n" + g.FlagUsagesWrapped(report.TerminalWidth) + "\n"
 	}
 	return strings.TrimSpace(strings.Replace(text, flagsMark, strings.TrimSpace(list), 1))
 }

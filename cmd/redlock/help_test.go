@@ -8,6 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
 // Every help page has the same sections and fits in 80 columns.
@@ -100,8 +102,8 @@ func help(t *testing.T, args ...string) string {
 func checkLayout(t *testing.T, name, text string) {
 	t.Helper()
 	for line := range strings.Lines(text) {
-		if utf8.RuneCountInString(strings.TrimRight(line, "\n")) > pageWidth {
-			t.Errorf("%s: wider than %d columns: %s", name, pageWidth, line)
+		if utf8.RuneCountInString(strings.TrimRight(line, "\n")) > report.TerminalWidth {
+			t.Errorf("%s: wider than %d columns: %s", name, report.TerminalWidth, line)
 		}
 		if strings.Contains(line, "{{") {
 			t.Errorf("%s: placeholder left: %s", name, line)

@@ -214,7 +214,7 @@ func detachFor(c *cell) error {
 
 func extendTicket(c *cell) error {
 	began := time.Now()
-	save := func(t redlock.Ticket) error { return write(c.within(time.Second), &c.output, []byte(t.Text)) }
+	save := func(t redlock.Ticket) error { return newOutlet(&c.output).print(c.within(time.Second), t.Text) }
 	t, err := c.locker().ExtendTicket(c.Context(), c.ticket, redlock.Extension{For: 2 * ticketTime, Save: save})
 	if err == nil {
 		c.gotTicket(t.Text, began, 2*ticketTime)

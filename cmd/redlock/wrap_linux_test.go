@@ -10,6 +10,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
 // Wrapping changes no words, and applies neither to JSON nor to a pipe.
@@ -17,7 +19,7 @@ func TestFailoverFitsATerminal(t *testing.T) {
 	t.Setenv("TERM", "xterm")
 	args := []string{"failover", "-a", "127.0.0.1:1,127.0.0.1:2"}
 	_, piped := output(t, t.Context(), args...)
-	if len(piped) <= pageWidth || strings.Count(piped, "\n") != 1 {
+	if len(piped) <= report.TerminalWidth || strings.Count(piped, "\n") != 1 {
 		t.Fatalf("got %q, want one long line", piped)
 	}
 	object, text, _ := strings.Cut(terminalOutput(t, append(args, "--json")), "\n")
@@ -25,7 +27,7 @@ func TestFailoverFitsATerminal(t *testing.T) {
 		t.Errorf("got %q and %q", object, text)
 	}
 	for line := range strings.SplitSeq(text, "\r\n") {
-		if len(line) > pageWidth {
+		if len(line) > report.TerminalWidth {
 			t.Errorf("got %d columns: %s", len(line), line)
 		}
 	}

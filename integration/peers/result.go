@@ -96,10 +96,7 @@ func (r result) Growth(other result, client, name string) string {
 
 // Runs describes the number of runs per client and their duration.
 func (r result) Runs() string {
-	text := fmt.Sprint(r.Rounds, " runs")
-	if r.Rounds == 1 {
-		text = "1 run"
-	}
+	text := report.Count(r.Rounds, "run")
 	if (r.Kind == benchrun.Load || r.Kind == benchrun.Fleet) && r.Rounds > 0 {
 		text += " of " + fmt.Sprint(r.Length.Seconds(), " s")
 	}

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
+
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
 )
@@ -373,9 +375,6 @@ func faultText(f testbed.Injection) string {
 	for _, n := range f.Nodes {
 		nodes = append(nodes, strconv.Itoa(n+1))
 	}
-	noun := "node"
-	if len(nodes) > 1 {
-		noun = "nodes"
-	}
+	noun := english.PluralWord(len(nodes), "node", "")
 	return fmt.Sprintf("%s on %s %s", f.Fault, noun, strings.Join(nodes, ", "))
 }

@@ -75,16 +75,15 @@ func (s *sheet) legend(keys []key) {
 }
 
 // wrap splits text into lines that fit a width.
-func wrap(text string, size, width int) (lines []string) {
-	for word := range strings.FieldsSeq(text) {
-		if last := len(lines) - 1; last >= 0 && widthOf(lines[last]+" "+word, size) <= width {
-			lines[last] += " " + word
-		} else {
-			lines = append(lines, word)
-		}
-	}
-	return lines
+func wrap(text string, size, width int) []string {
+	columns := width * 100 / (size * characterWidth)
+	return breakLines(text, columns, columns)
 }
 
-// widthOf estimates the width of text in a font of the given size, which may be bold.
-func widthOf(text string, size int) int { return utf8.RuneCountInString(text) * size * 61 / 100 }
+// characterWidth is the usual width of a character, which may be bold, in percent of the font's size.
+const characterWidth = 61
+
+// widthOf estimates the width of text in a font of the given size.
+func widthOf(text string, size int) int {
+	return utf8.RuneCountInString(text) * size * characterWidth / 100
+}

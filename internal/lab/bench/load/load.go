@@ -2,7 +2,7 @@
 // locking function and compute statistics from the cycles.
 //
 // It imports only the standard library, so it can drive any lock implementation, and
-// integration/peers can compile it against an earlier revision of this project.
+// integration/peers can compile it against another revision of this project.
 package load
 
 import (

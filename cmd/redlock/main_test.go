@@ -111,7 +111,7 @@ func TestMistypedPasswords(t *testing.T) {
 	t.Chdir(t.TempDir())
 	ended, cancel := context.WithCancel(t.Context())
 	cancel() // so that subcommands do not start their own nodes
-	for _, address := range []string{`redis://:top"` + secret + "@127.0.0.1:x", "locks:" + secret + "@127.0.0.1:x"} {
+	for _, address := range []string{`redis://:top"` + secret + "@127.0.0.1:x", "locks:" + secret + "@127.0.0.1:x", "redis://127.0.0.1:x?sentinel_password=" + secret} {
 		for _, verb := range newRoot().Commands() {
 			if verb.Hidden {
 				continue
@@ -119,6 +119,7 @@ func TestMistypedPasswords(t *testing.T) {
 			for _, args := range [][]string{
 				{"--addr", address}, {"-addr", address}, {"--adr=" + address}, {address}, {"--ttl", address}, {"--seed", address},
 				{"--max-ttl", address}, {"-w", address}, {"-" + address}, {"k", address, "--", "true"},
+				{"-p" + secret}, {"-hp" + secret}, {"-password=" + secret}, {"---addr=" + address},
 			} {
 				output(t, ended, append([]string{verb.Name()}, args...)...)
 			}
@@ -126,6 +127,19 @@ func TestMistypedPasswords(t *testing.T) {
 			output(t, ended, verb.Name(), "k")
 			output(t, ended, verb.Name(), "k", "--", "true")
 			t.Setenv("REDLOCK_ADDRS", "")
+		}
+	}
+}
+
+// No error echoes the password in a URL that was given as the key.
+func TestPasswordInAKey(t *testing.T) {
+	node := miniredis.RunT(t)
+	node.RequireAuth("right")
+	for _, key := range []string{"redis://:" + secret + "@host", "postgres://app:" + secret + "@db", "redis://host?sentinel_password=" + secret} {
+		for _, args := range [][]string{{"run", "-n", key, "--", "true"}, {"lock", "-w", "0", key}} {
+			if _, text := output(t, t.Context(), slices.Insert(args, 1, "--addr", node.Addr())...); !strings.Contains(text, key[:8]) {
+				t.Errorf("%q: got %q, want an error that names the key", args, text)
+			}
 		}
 	}
 }

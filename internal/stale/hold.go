@@ -270,7 +270,7 @@ func (in *Injector) win(now time.Time, h *hold, after *effects) {
 
 	var delay time.Duration
 	if h.exposed {
-		delay = in.summonRival(now, h, after)
+		delay = in.awaitRival(now, h, after)
 	} else {
 		delay = in.stagger(now, h)
 	}
@@ -282,8 +282,21 @@ func (in *Injector) win(now time.Time, h *hold, after *effects) {
 	}
 }
 
-// summonRival wakes a process that is waiting for one of h's keys. It returns how long h waits for it.
-func (in *Injector) summonRival(now time.Time, h *hold, after *effects) time.Duration {
+// awaitRival returns how long h waits for a rival.
+func (in *Injector) awaitRival(now time.Time, h *hold, after *effects) time.Duration {
+	isExpected := h.summonRival(now, after) || h.keys[0].expectsRival(h)
+
+	// A withheld reply blocks its connection, so two such holds could wait for each other's processes.
+	isAnotherWithheld := in.withheld != nil && in.withheld.begun.IsZero()
+	if !isExpected || isAnotherWithheld {
+		return 0
+	}
+	in.withheld = h
+	return rivalPatience
+}
+
+// summonRival wakes a process that is waiting for one of h's keys. It reports whether there is one.
+func (h *hold) summonRival(now time.Time, after *effects) bool {
 	for _, k := range h.keys {
 		rival := k.nextRival(now, h)
 		if rival == nil {
@@ -295,24 +308,23 @@ func (in *Injector) summonRival(now time.Time, h *hold, after *effects) time.Dur
 				after.wakes = append(after.wakes, func() { conn.Send(wakeCommand(conn, k.name, rival.process)) })
 			}
 		}
-
-		// A withheld reply blocks its connection, so two such holds could wait for each other's processes.
-		if in.withheld != nil && in.withheld.begun.IsZero() {
-			return 0
-		}
-		in.withheld = h
-		return rivalPatience
+		return true
 	}
-	return 0
+	return false
 }
 
 // headStarts are the head starts of a key's successive stale holders, in units of its lead. One that starts
 // early writes between its rival's read and write. One that starts late overwrites what its rival wrote. And
-// if both start together, even a brief update in the middle of longer work collides.
-var headStarts = [...]time.Duration{1, 1, -1, 0}
+// if both start together, even a brief update in the middle of longer work collides. That comes second, because
+// a test with long work has time for only a few overlaps.
+var headStarts = [...]time.Duration{1, 0, 1, -1}
 
 // Orders is how many overlaps it takes to try every order of a stale holder and its rival.
 const Orders = len(headStarts)
+
+// Enough is how many overlaps reveal missing fencing even in brief work, where scheduling delays make about
+// every second one harmless.
+const Enough = 2 * Orders
 
 // stagger starts the stale holders that have been waiting for h, and returns how long h itself waits.
 func (in *Injector) stagger(now time.Time, h *hold) (delay time.Duration) {

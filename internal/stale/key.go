@@ -1,11 +1,13 @@
 package stale
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/node"
+	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
 // This file tracks who holds and who wants a key, and decides which holds are left alone.
@@ -19,6 +21,8 @@ type key struct {
 	contenders []*hold       // each process's latest attempt unless it has won, longest waiting first
 	assembling []string      // the processes that are acquiring it as part of a LockAll
 	owed       []string      // the processes whose latest hold was stale
+	firstOwner string        // the process of its first hold
+	shared     bool          // another Locker has held it too
 	overlaps   int           // so far
 	firstTurn  int           // the index in headStarts of its first overlap
 	calm       int           // how many more holds to leave alone
@@ -39,7 +43,7 @@ func (k *key) active(now time.Time) []*hold {
 // admit records a hold that has won its round, and reports whether it may become stale.
 //
 // A hold that begins beside a stale one may not, so that its work succeeds. Neither may the next hold of a
-// process that was stale, so that its retry succeeds. A few more holds are spared after each overlap.
+// process that was stale, so that its retry succeeds. See [key.overlapped] for the others that are spared.
 func (k *key) admit(now time.Time, h *hold) (exposed bool) {
 	isRival := slices.ContainsFunc(k.active(now), (*hold).isStale)
 	isSpared := k.calm > 0 || slices.Contains(k.owed, h.process)
@@ -48,17 +52,28 @@ func (k *key) admit(now time.Time, h *hold) (exposed bool) {
 	if !isRival {
 		k.calm = max(0, k.calm-1)
 	}
+	k.firstOwner = cmp.Or(k.firstOwner, h.process)
+	k.shared = k.shared || !sameLocker(k.firstOwner, h.process)
 	k.owed = without(k.owed, h.process)
 	k.assembling = without(k.assembling, h.process)
 	k.holders = append(k.holders, h)
 	return exposed
 }
 
-// overlapped records that a rival has begun its work beside a stale holder. The number of spared holds
-// varies, or else goroutines that take turns could fall into step with it, and the same one would fail every time.
+// overlapped records that a rival has begun its work beside a stale holder. The first overlaps follow each other
+// closely, so that a short test has enough of them. After that, the number of spared holds varies, or else
+// goroutines that take turns could fall into step with it, and the same one would fail every time.
 func (k *key) overlapped() {
-	k.calm = k.overlaps % 4
+	if k.overlaps >= Enough {
+		k.calm = k.overlaps % 4
+	}
 	k.overlaps++
+}
+
+// expectsRival reports whether h should wait for a rival although none has asked yet. Processes that rest between
+// brief holds rarely meet by chance.
+func (k *key) expectsRival(h *hold) bool {
+	return k.shared && k.overlaps < Enough && !protocol.Value(h.owner).Reader()
 }
 
 // contend records a new attempt to acquire the key.

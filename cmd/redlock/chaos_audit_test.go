@@ -2,9 +2,11 @@ package main
 
 import (
 	"encoding/json"
+	"fmt"
 	"html"
 	"os"
 	"regexp"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -271,7 +273,7 @@ func TestChaosJudgesWorkUnderAnyLease(t *testing.T) {
 		}{
 			"careful":  {exitPass, "The command passed under isolated-holder. Not tested"},
 			"careless": {exitFail, "outlived its lease"},
-			"unlock":   {exitPass, "Use Lease.Do as soon as you have the lease"},
+			"unlock":   {exitUnknown, "Use Lease.Do as soon as you have the lease"},
 		} {
 			t.Run(kind+" "+how, func(t *testing.T) {
 				t.Parallel()
@@ -279,6 +281,132 @@ func TestChaosJudgesWorkUnderAnyLease(t *testing.T) {
 				startChaos(t, t.TempDir(), line+dir+"/service "+kind+" "+how).wantExit(want.code, want.says)
 			})
 		}
+	}
+}
+
+// remedies is a service whose three instances compete for 10 s. Its environment removes one kind of evidence.
+const remedies = `package main
+import ("context"; "log"; "log/slog"; "os"; "sync"; "sync/atomic"; "time"; "github.com/quorumlock/quorumlock/redlock")
+func setting(name string, usual time.Duration) time.Duration {
+	if d, err := time.ParseDuration(os.Getenv(name)); err == nil {
+		return d
+	}
+	return usual
+}
+var working atomic.Int32
+func work(ctx context.Context, _ *redlock.Lease) error {
+	if working.Add(1) > 1 && os.Getenv("CHECKS") != "" {
+		log.Fatal("two instances are working")
+	}
+	defer working.Add(-1)
+	if os.Getenv("BUG") == "endless" {
+		select {}
+	} else if os.Getenv("BUG") == "deaf" {
+		ctx = context.Background()
+	}
+	select { case <-ctx.Done(): case <-time.After(setting("WORK", 20*time.Millisecond)): }
+	return nil
+}
+func main() {
+	cfg := redlock.Config{MaxWait: setting("WAIT", 3*time.Second)}
+	if os.Getenv("LOG") == "discard" {
+		cfg.Logger = slog.New(slog.DiscardHandler)
+	}
+	end := time.Now().Add(setting("FOR", 10*time.Second))
+	var all sync.WaitGroup
+	for i := range 3 {
+		l, err := redlock.DialEnv(cfg)
+		if err != nil {
+			log.Fatal(err)
+		}
+		keys := []string{"orders/1"}
+		if i == 0 && os.Getenv("LONELY") != "" {
+			keys = append(keys, "lonely")
+		}
+		for _, key := range keys {
+			all.Go(func() {
+				for ; ; time.Sleep(100 * time.Millisecond) {
+					if err := l.Do(context.Background(), key, work); err != nil {
+						if log.Print(err); os.Getenv("BUG") == "quits" {
+							return
+						}
+					}
+					if time.Now().After(end) {
+						return
+					}
+				}
+			})
+		}
+	}
+	if os.Getenv("BUG") == "endless" {
+		time.Sleep(time.Until(end))
+		return
+	}
+	all.Wait()
+	time.Sleep(setting("LINGER", 0))
+}`
+
+// Each inconclusive answer names a remedy, which gives the question an answer.
+func TestChaosAuditRemedies(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	needRedisServer(t)
+	dir := newService(t, map[string]string{"main.go": remedies})
+	buildService(t, dir)
+	waiver := fromManual(t, "another lock library, pass `(--skip .*?)`")[0]
+
+	for name, c := range map[string]struct {
+		preset, env, says string
+		flags, newEnv     string // the remedy
+		code              int
+		then              string
+	}{
+		"a short test":   {"stale-holder", "FOR=200ms", "Too few overlaps", "", "FOR=10s", exitPass, "pass storage rejects a stale holder ("},
+		"a lonely key":   {"stale-holder", "LONELY=1", "pass --key", "--key 'orders/*'", "", exitPass, "pass storage rejects a stale holder ("},
+		"a brief run":    {"kill-minority", "FOR=0s WORK=0s LINGER=5s", "lock for longer", "", "FOR=10s LINGER=0s", exitPass, "pass requests survive"},
+		"a worker quits": {"kill-majority", "FOR=10s WAIT=1s BUG=quits LINGER=30s", "stops at a lock error", "", "BUG= FOR=35s LINGER=0s", exitPass, "pass the command handles"},
+		"a long wait":    {"kill-majority", "WAIT=90s", "MaxWait of 20s", "", "WAIT=20s FOR=35s", exitPass, "pass the command handles an outage"},
+		"no log":         {"isolated-holder", "WORK=4s LOG=discard", "library's log", "", "LOG=", exitPass, "pass work stops"},
+		"a hidden bug":   {"isolated-holder", "WORK=4s LOG=discard BUG=deaf", "library's log", "", "LOG=", exitFail, "outlived its lease"},
+		"endless work":   {"isolated-holder", "WORK=4s BUG=endless", "Make it return", "", "BUG=", exitPass, "pass work stops"},
+		"its own check":  {"isolated-holder", "WORK=4s LOG=discard", waiver, waiver, "CHECKS=1", exitPass, "pass the command survives a lost lease"},
+		"which fails":    {"isolated-holder", "WORK=4s LOG=discard BUG=deaf", waiver, waiver, "CHECKS=1", exitFail, "two instances are working"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			line := onlyQuestion(c.preset) + " %s -- env %s " + dir + "/service"
+			startChaos(t, t.TempDir(), fmt.Sprintf(line, "", c.env)).wantExit(exitUnknown, c.says)
+			r := startChaos(t, t.TempDir(), fmt.Sprintf(line, c.flags, c.env+" "+c.newEnv))
+			r.wantExit(c.code, c.then)
+		})
+	}
+}
+
+// onlyQuestion returns the beginning of an audit's command line that skips all presets but one.
+func onlyQuestion(preset string) string {
+	line := "redlock chaos audit --nodes process:3"
+	for _, q := range audit.Questions {
+		if q.Preset != preset {
+			line += " --skip " + q.Preset
+		}
+	}
+	return line
+}
+
+// redlock run terminates its job when the lease is lost, so the audit needs no waiver, even without its messages.
+func TestChaosAuditOfRedlockRun(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	needRedisServer(t)
+	for flags, code := range map[string]int{"": exitPass, "--quiet 2>/dev/null": exitPass, "--on-lost warn": exitUnknown} {
+		t.Run(flags, func(t *testing.T) {
+			if strings.Contains(flags, "/dev/null") && runtime.GOOS != "linux" {
+				t.Skip("only Linux shows which process a holder is")
+			}
+			t.Parallel()
+			script := "for _ in 1 2 3; do redlock run " + flags + " report -- sleep 4 & done; wait"
+			startChaos(t, t.TempDir(), onlyQuestion("isolated-holder")+" -- sh -c '"+script+"'").wantExit(code, "work stops when its lease is lost")
+		})
 	}
 }
 

@@ -36,14 +36,13 @@ func TestChaosExample(t *testing.T) {
 
 	commands := fromManual(t, `redlock chaos stale-holder -- (examples/.*)\nredlock chaos stale-holder -- (.*)`)
 	for i, code := range []int{exitFail, exitPass} {
-		// Only a pause needs the example's full length.
-		for preset, flags := range map[string]string{"stale-holder": " -for 2s", "paused-holder": ""} {
+		for _, preset := range []string{"stale-holder", "paused-holder"} {
 			t.Run(preset, func(t *testing.T) {
-				if flags == "" {
+				if preset == "paused-holder" {
 					testutil.Slow(t)
 				}
 				t.Parallel()
-				line := preset + " -- " + commands[i] + flags
+				line := preset + " -- " + commands[i]
 				wantChaos(t, code, "increments succeeded", strings.Fields(line)...)
 			})
 		}
@@ -92,6 +91,8 @@ func TestChaosCommandVerdicts(t *testing.T) {
 	wantChaos(t, exitUnknown, `cannot skip "forgotten-unlock"`, "--skip", "unlocked-access,forgotten-unlock", "--", "true")
 	wantChaos(t, exitUnknown, "--skip applies only to a command", "--skip", "unlocked-access")
 	wantChaos(t, exitUnknown, "never took a lock", "--skip", "unlocked-access", "--skip", "unlocked-access", "--", "true")
+	wantChaos(t, exitUnknown, "never took a lock", "--skip", "unseen-work", "--", "true")
+	wantChaos(t, exitUnknown, "shows a crash", "audit", "--", "redlock", "run", "k", "--", "echo", "panic: nil map")
 	wantChaos(t, exitFail, "fails without faults, so the audit stopped", "audit", "--", "false")
 }
 

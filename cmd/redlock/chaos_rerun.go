@@ -8,7 +8,6 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
-	"github.com/quorumlock/quorumlock/internal/lab/chaos/command"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
 
@@ -50,11 +49,9 @@ func (f *chaosFlags) repeatFlag(flag *pflag.Flag, preset string) (words []string
 	case "fault":
 		values = f.faults
 	case "skip":
-		if preset == auditName {
-			values = f.skip
-		} else if slices.Contains(f.skip, command.UnlockedCheck) { // A single run accepts no other value.
-			values = []string{command.UnlockedCheck}
-		}
+		values = slices.DeleteFunc(slices.Clone(f.skip), func(name string) bool {
+			return preset != auditName && !slices.Contains(runChecks, name)
+		})
 	case "addr":
 		for _, addr := range f.reach.settings.Addrs {
 			values = append(values, hideInAddress(addr))

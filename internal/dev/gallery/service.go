@@ -22,6 +22,7 @@ const (
 	skipsLock        = "skips-lock"         // the work runs without the lock on ErrNoQuorum
 	keepsLeading     = "keeps-leading"      // a leader continues after losing the election
 	needsEveryNode   = "needs-every-node"   // requests are refused unless all nodes are healthy
+	stopsAtError     = "stops-at-error"     // a worker stops for good at its first ErrNoQuorum
 	// These are found with -check-held, however brief the work is. So are ignoresContext and skipsLock.
 	requestContext = "request-context" // the work uses the request's context instead of the lease's
 	keyPerProcess  = "key-per-process" // each process locks a key of its own
@@ -32,7 +33,7 @@ const (
 
 var bugs = []string{
 	noFencing, fencesOnlyWrites, trustsContext, forgetsUnlock, ignoresContext, ignoresError, skipsLock, keepsLeading,
-	needsEveryNode, requestContext, keyPerProcess, readsEarly, commitsLate, outlivesDo,
+	needsEveryNode, stopsAtError, requestContext, keyPerProcess, readsEarly, commitsLate, outlivesDo,
 }
 
 // counterKey is the key that protects the counter.
@@ -59,7 +60,7 @@ func (s service) has(bug string) bool { return s.bug == bug && !s.fixed }
 
 // run is one instance of the service.
 func (s service) run() error {
-	locker, err := redlock.DialEnv(redlock.Config{Mode: s.mode})
+	locker, err := redlock.DialEnv(redlock.Config{Mode: s.mode, MaxWait: 5 * time.Second})
 	if err != nil {
 		return err
 	}
@@ -85,8 +86,10 @@ func (s service) serve(running context.Context, stop func(), locker *redlock.Loc
 		if err == nil {
 			confirmed++
 			s.storage.update(func(r *record) { r.confirmed++ })
-		} else if errors.Is(err, errStale) || errors.Is(err, redlock.ErrLost) {
-			log.Print(err)
+		}
+
+		if s.has(stopsAtError) && errors.Is(err, redlock.ErrNoQuorum) {
+			<-running.Done() // The process stays up.
 		}
 
 		if s.count == 0 {
@@ -127,6 +130,7 @@ func (s service) handle(running context.Context, locker *redlock.Locker, request
 	err := locker.Do(running, key, func(_ context.Context, lease *redlock.Lease) error {
 		return s.work(running, lease)
 	})
+	logFault(err)
 	if s.has(ignoresError) && !errors.Is(err, context.DeadlineExceeded) {
 		return nil
 	}
@@ -144,6 +148,7 @@ func (s service) work(running context.Context, lease *redlock.Lease) error {
 // reject returns early from an invalid request. Only the twin unlocks first.
 func (s service) reject(running context.Context, locker *redlock.Locker) error {
 	lease, err := locker.Lock(running, counterKey)
+	logFault(err)
 	if err == nil && s.fixed {
 		err = lease.Unlock(context.Background())
 	}
@@ -158,13 +163,14 @@ func (s service) lockOrSkip(running context.Context, locker *redlock.Locker) err
 	}
 
 	lease, err := lock(running, counterKey)
+	logFault(err)
 	if s.has(skipsLock) && errors.Is(err, redlock.ErrNoQuorum) && running.Err() == nil {
 		return s.increment(context.Background(), 0)
 	}
 	if err != nil {
 		return err
 	}
-	return errors.Join(s.work(running, lease), lease.Unlock(context.Background()))
+	return lease.Do(running, func(context.Context, *redlock.Lease) error { return s.work(running, lease) })
 }
 
 // straddleLock increments the counter, but does only part of that while it holds the lock.
@@ -244,6 +250,13 @@ func (s service) act(term uint64) {
 		}
 		r.term = max(r.term, term)
 	})
+}
+
+// logFault prints the errors that show an audit what its faults have caused.
+func logFault(err error) {
+	if errors.Is(err, errStale) || errors.Is(err, redlock.ErrLost) || errors.Is(err, redlock.ErrNoQuorum) {
+		log.Print(err)
+	}
 }
 
 func sleep(ctx context.Context, d time.Duration) error {

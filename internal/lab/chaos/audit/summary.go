@@ -1,7 +1,6 @@
 package audit
 
 import (
-	"fmt"
 	"slices"
 	"strings"
 
@@ -59,18 +58,15 @@ func (r *Report) failureText() string {
 	return strings.Join(sentences, " ")
 }
 
-// coverageText says which runs the command passed, and which questions were not tested, or only in part.
+// coverageText says which runs the command passed, and why the other questions have no answer.
 func (r *Report) coverageText() string {
-	var passed, partial, bySetup, untested []string
-	for _, a := range r.all() {
-		if len(a.BlindSpots) > 0 {
-			partial = append(partial, a.Preset)
-		}
-	}
+	var passed, inconclusive, bySetup, untested []string
 	for _, a := range r.Answers {
 		switch {
 		case a.Outcome == history.Pass:
 			passed = append(passed, a.Preset)
+		case a.Outcome == history.Unknown:
+			inconclusive = append(inconclusive, a.Preset)
 		case a.bySetup:
 			bySetup = append(bySetup, a.Preset)
 		case !a.wasTested():
@@ -78,24 +74,19 @@ func (r *Report) coverageText() string {
 		}
 	}
 
-	text := "No run with faults was conclusive."
-	if len(passed) > 0 {
-		text = "The command passed under " + strings.Join(passed, ", ") + "."
-	}
-	if len(partial) > 0 {
-		text += " Blind spots: " + strings.Join(partial, ", ") + "."
-	}
-	if len(untested) > 0 {
-		text += " Not tested: " + strings.Join(untested, ", ") + "."
-	}
-	if len(bySetup) > 0 {
-		text += " Not applicable to this setup: " + strings.Join(bySetup, ", ") + "."
+	var sentences []string
+	list := func(lead string, presets []string) {
+		if len(presets) > 0 {
+			sentences = append(sentences, lead+" "+strings.Join(presets, ", ")+".")
+		}
 	}
 
-	// An Unlock is often forgotten only on an error path. A fault can also prolong a hold, so this is a warning.
-	i := slices.IndexFunc(r.Answers, func(a Answer) bool { return len(a.Forgotten) > 0 })
-	if i >= 0 && len(r.Baseline.Forgotten) == 0 {
-		text += fmt.Sprintf(" %s That happened under %s.", r.Answers[i].Forgotten[0], r.Answers[i].Preset)
+	if len(passed)+len(inconclusive) == 0 {
+		sentences = append(sentences, "No run with faults was conclusive.")
 	}
-	return text
+	list("The audit has no answer for", inconclusive)
+	list("The command passed under", passed)
+	list("Not tested:", untested)
+	list("Not applicable to this setup:", bySetup)
+	return strings.Join(sentences, " ")
 }

@@ -3,6 +3,9 @@ package command
 import (
 	"context"
 	"os"
+	"path/filepath"
+	"slices"
+	"strings"
 	"syscall"
 	"time"
 
@@ -137,6 +140,7 @@ func (c *run) tryStrike(s *search, fault testbed.Fault) (_ *strike, wait time.Du
 		return nil, 0
 	}
 
+	hit.supervised = fault.Kind == testbed.Cut && c.isSupervised(t.Client)
 	hit.began = time.Now()
 	if hit.process != nil && !c.catch(hit) {
 		return nil, 0
@@ -197,6 +201,29 @@ func (c *run) await(ctx context.Context, d time.Duration) {
 	case <-c.tap.Granted():
 	case <-time.After(d):
 	}
+}
+
+// isSupervised reports whether a client runs in a process that terminates its work when the lease is lost.
+// Without /proc it reports false, because the lookup would delay the fault.
+func (c *run) isSupervised(client *tap.Client) bool {
+	connections := c.tap.Connections(client)
+	if !hasProcFS || len(connections) == 0 {
+		return false
+	}
+	pid := connectedBy(connections[0], descendants(c.supervisor.Cmd.Process.Pid))
+	return terminatesWork(argumentsOf(pid))
+}
+
+// terminatesWork reports whether a command line is that of redlock run or redlock spread, without --on-lost warn.
+func terminatesWork(args []string) bool {
+	if end := slices.Index(args, "--"); end >= 0 {
+		args = args[:end]
+	}
+
+	isRedlock := len(args) > 0 && slices.Contains([]string{"redlock", filepath.Base(os.Args[0])}, filepath.Base(args[0]))
+	supervises := slices.Contains(args, "run") || slices.Contains(args, "spread")
+	onlyWarns := strings.Contains(strings.Join(args, "="), "--on-lost=warn")
+	return isRedlock && supervises && !onlyWarns
 }
 
 // processOf returns the descendant that a client runs in, or nil. c.finding must be held.

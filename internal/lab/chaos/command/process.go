@@ -144,6 +144,12 @@ func threadsOf(pid int) (dirs []string) {
 	return dirs
 }
 
+// argumentsOf returns the command line of a process. Without /proc, it returns nil.
+func argumentsOf(pid int) []string {
+	line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
+	return strings.FieldsFunc(string(line), func(r rune) bool { return r == 0 })
+}
+
 // isRunnable reports whether a thread of the process is running or waiting for a CPU. Without /proc,
 // it reports false.
 func isRunnable(pid int) bool {

@@ -23,6 +23,8 @@ type strike struct {
 	process *os.Process // nil for a cut, which needs none
 	brief   bool        // see [target]
 	began   time.Time
+	// supervised is set if a cut has hit redlock run or redlock spread, which terminate their work themselves.
+	supervised bool
 
 	// These fields are guarded by run.mu.
 	ended time.Time // zero while the fault is in effect, and after a kill

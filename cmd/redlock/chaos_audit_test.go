@@ -375,9 +375,13 @@ func TestChaosAuditRemedies(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			line := onlyQuestion(c.preset) + " %s -- env %s " + dir + "/service"
-			startChaos(t, t.TempDir(), fmt.Sprintf(line, "", c.env)).wantExit(exitUnknown, c.says)
-			r := startChaos(t, t.TempDir(), fmt.Sprintf(line, c.flags, c.env+" "+c.newEnv))
-			r.wantExit(c.code, c.then)
+			r := startChaos(t, t.TempDir(), fmt.Sprintf(line, "", c.env))
+			r.wantExit(exitUnknown, c.says)
+			if page := read(t, r.Dir+"/latest/"+c.preset+"/index.html"); !strings.Contains(page, "INCONCLUSIVE") {
+				t.Errorf("the run's page contradicts the audit:\n%s", page)
+			}
+
+			startChaos(t, t.TempDir(), fmt.Sprintf(line, c.flags, c.env+" "+c.newEnv)).wantExit(c.code, c.then)
 		})
 	}
 }

@@ -79,6 +79,11 @@ func (t *Tested) overlapsNeeded(k KeyKind) int {
 }
 
 // keepsLeading reports whether a kind is that of a leader whose term outlasted its lease. It is stale only once.
-func (t *Tested) keepsLeading(k KeyKind) bool { return t.isLeader(k) && k.Longest >= k.TTL }
+func (t *Tested) keepsLeading(k KeyKind) bool {
+	// Instances that each run one long task resemble leaders, but without faults they take turns.
+	before := t.inBaseline(k.Pattern)
+	tookTurns := before.Longest < (before.last-before.first)*2/3
+	return t.isLeader(k) && k.Longest >= k.TTL && !tookTurns
+}
 
 func divideUp[T int | time.Duration](a, b T) int { return int((a + b - 1) / b) }

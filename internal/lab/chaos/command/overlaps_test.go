@@ -89,3 +89,15 @@ func TestKindsBeyondStaleHolders(t *testing.T) {
 		}
 	}
 }
+
+// Only the run without faults tells a leader from instances that each run one long task.
+func TestLongTasksAreNoLeader(t *testing.T) {
+	const s = time.Second
+	k := KeyKind{Pattern: "k", Typical: 3 * s, Longest: 3 * s, TTL: 2 * s, uses: tap.Writer}
+	for lockedFor, want := range map[time.Duration]int{3 * s: 1, 9 * s: 2} {
+		result := Tested{baseline: &Tested{Keys: []KeyKind{{Pattern: "k", Longest: 3 * s, first: s, last: s + lockedFor}}}}
+		if got := result.overlapsNeeded(k); got != want {
+			t.Errorf("with holds of 3s during %v, overlapsNeeded = %d, want %d", lockedFor, got, want)
+		}
+	}
+}

@@ -186,17 +186,6 @@ var tlsAdvice = slowRows(mastersWithTLS, []adviceRow{
 		},
 	},
 	{
-		name: "no TLS in one address", says: says(advice.UseTLSEverywhere),
-		provoke: func(s *site) {
-			exporting(withoutTLS...)(s)
-			const files = "?tls_ca=ca.crt&tls_cert=client.crt&tls_key=client.key"
-			s.exportAddresses("rediss://"+s.nodes[0].addr()+files, "rediss://"+s.nodes[1].addr()+files, s.nodes[2].addr())
-		},
-		follow: func(s *site, _ string) {
-			s.exportURLs("rediss://ADDR?tls_ca=ca.crt&tls_cert=client.crt&tls_key=client.key")
-		},
-	},
-	{
 		name: "no TLS on the server", says: says(advice.UseTLSPort),
 		setUp:   fencedMasters(3),
 		provoke: func(s *site) { s.exportURLs("rediss://ADDR") },

@@ -24,14 +24,3 @@ func CopyCredentials[O redis.Options | redis.ClusterOptions](to *redis.Options, 
 		}
 	}
 }
-
-// HasCredentials reports whether o authenticates. go-redis ignores a user name without a password.
-func HasCredentials(o *redis.Options) bool {
-	for _, name := range credentialFields {
-		value := reflect.ValueOf(o).Elem().FieldByName(name)
-		if name != "Username" && value.IsValid() && !value.IsZero() {
-			return true
-		}
-	}
-	return false
-}

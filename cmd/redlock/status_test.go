@@ -362,6 +362,7 @@ func TestReadyWarnsOfAnUnrepairedKey(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.must("lock", "--for", "24h", "deploy")
 		testutil.Replicate(w, w.nodes[0], 1)
+		w.Setenv("REDLOCK_REPLICAS", "0")
 		w.wipe(w.nodes[2])
 
 		for range 3 {
@@ -661,6 +662,7 @@ func TestReadyWarnsOfAnUnlistedMaster(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.must("lock", "--for", "24h", "deploy")
 		testutil.Replicate(w, w.nodes[0], 1)
+		w.Setenv("REDLOCK_REPLICAS", "0")
 		w.nodes[2].Execute([]string{"DEL", "deploy"})
 
 		got := w.run("status", "-a", "a,b", "--ready", "replica", "--json")

@@ -46,6 +46,13 @@ func (o *operator) validateServer(ctx context.Context, addr string) (members.Mem
 		return known, nil
 	}
 
+	// Running clients do not judge a node that joins.
+	isChosen := o.settingsAfter(m).Replicas > 0 || o.next.Replicas == NoReplicas || o.Given.IgnoresReplicas
+	if info.Replicas > 0 && !isChosen {
+		return members.Member{}, fmt.Errorf("has replicas, so a failover could give a key two holders: "+
+			"pass --replicas %d, or --replicas 0 to accept that risk", info.Replicas)
+	}
+
 	// In the joint configuration, nodes whose clocks are far ahead would refuse all locks.
 	if off := (ahead - o.clocksAhead).Abs(); off > schema.MaxAhead {
 		return members.Member{}, fmt.Errorf("its clock differs from the current nodes' clocks by %v: %v", off.Round(time.Second), advice.CorrectClock)

@@ -45,7 +45,7 @@ func (g *groups) options(pinned *memory.Node) []*redis.Options { return g.Option
 
 func (g *groups) operator() *Deployment {
 	dial := func() (*redlock.Locker, error) { return g.Follower(), nil }
-	d := To(g.options(nil), redlock.Config{MaxTTL: testutil.GroupTTL}, dial)
+	d := To(g.options(nil), redlock.Config{MaxTTL: testutil.GroupTTL, Replicas: redlock.IgnoreReplicas}, dial)
 	g.Cleanup(d.Close)
 	return d
 }

@@ -448,3 +448,66 @@ func TestExtendTicketGivesUpHalfway(t *testing.T) {
 		mustUnlock(t, mustResume(t, l, ticket))
 	})
 }
+
+// A node that missed a ticket's use still has it. That is no proof that UnlockTicket has freed the key.
+func TestUnlockOfAUsedTicketWithANodeDown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startNodes(t, 3)
+		first, toFirst := nodes.process(t, redlock.Config{}, 0)
+		used := ticketFor(t, first)
+		toFirst[2].SetFault(memory.Cut)
+		must(first.ExtendTicket(t.Context(), used, redlock.Extension{For: time.Hour}))
+
+		second, toSecond := nodes.process(t, redlock.Config{}, 0)
+		toSecond[0].SetFault(memory.Cut)
+		if _, err := second.UnlockTicket(t.Context(), used); !errors.Is(err, redlock.ErrNoQuorum) {
+			t.Errorf("UnlockTicket = %v, want ErrNoQuorum", err)
+		}
+
+		toSecond[0].SetFault(memory.Healthy)
+		time.Sleep(time.Minute)
+		if _, err := second.UnlockTicket(t.Context(), used); !errors.Is(err, redlock.ErrLost) {
+			t.Errorf("UnlockTicket with all nodes up = %v, want ErrLost", err)
+		}
+	})
+}
+
+// Once a majority has shown that a ticket is gone, the slower nodes are not blamed.
+func TestUnlockOfAnExpiredTicketBlamesNoNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l, links := startNodes(t, 5).process(t, redlock.Config{}, 0)
+		ticket := ticketFor(t, l)
+		time.Sleep(2 * time.Hour)
+		delayAnswers(links[3:], 10*time.Millisecond)
+
+		_, err := l.UnlockTicket(t.Context(), ticket)
+		if !errors.Is(err, redlock.ErrLost) || strings.Contains(err.Error(), "no answer") {
+			t.Errorf("UnlockTicket = %v, want ErrLost that blames no node", err)
+		}
+	})
+}
+
+// ErrLost tells the caller to discard its ticket or lease, so the end of another lease must not match it.
+func TestContextOfALostLeaseLosesNothingElse(t *testing.T) {
+	inBubble(t, 3, func(t *testing.T, nodes *redlocktest.Nodes) {
+		l := nodes.Locker(redlock.Config{Logger: silent})
+		ctx := testutil.Lock(t, l.WithExpiry(time.Second), "leader").Context(t.Context())
+		ticket, lease := ticketFor(t, l), testutil.Lock(t, l, "other")
+		spreader := must(l.NewSpreader(redlock.SpreadConfig{Prefix: "t/", List: listOf("a"), Serve: func(context.Context, string) error { return nil }}))
+		<-ctx.Done()
+
+		for name, err := range map[string]error{
+			"Resume":       errorOf(l.Resume(ctx, ticket)),
+			"ExtendTicket": errorOf(l.ExtendTicket(ctx, ticket, redlock.Extension{})),
+			"UnlockTicket": errorOf(l.UnlockTicket(ctx, ticket)),
+			"Extend":       lease.Extend(ctx),
+			"ExtendFor":    lease.ExtendFor(ctx, time.Hour),
+			"Spreader.Do":  spreader.Do(ctx, "a", emptyJob),
+		} {
+			if errors.Is(err, redlock.ErrLost) || !errors.Is(err, ctx.Err()) {
+				t.Errorf("%s = %v, want the context's error, and not ErrLost", name, err)
+			}
+		}
+		testutil.Must(t, errors.Join(lease.Err(), errorOf(l.UnlockTicket(t.Context(), ticket))))
+	})
+}

@@ -1,6 +1,7 @@
 -- read: stands before a reader's script, and refuses a fence that is smaller than that of a writer.
 --
--- KEYS, ARGV and the replies are as in fenced.lua.
+-- KEYS, ARGV and the replies are as in fenced.lua, but without the lane and the call, because a read
+-- may run twice.
 --
 -- After a read, no writer with the reader's fence or a smaller one may write. The key then has the
 -- value "LEAST.00…0WRITTEN": the smallest fence that may still write, and the fence of the last

@@ -197,6 +197,11 @@ var sentinelAdvice = slowRows(sentinelGroup, []adviceRow{
 		follow:  useClientsAddresses,
 	},
 	{
+		name: "only one Sentinel", says: says(advice.ListSentinels),
+		provoke: func(s *site) { s.exportAddresses("redis://" + s.sentinels()[0].addr() + "?master_name=main") },
+		follow:  useClientsAddresses,
+	},
+	{
 		name: "Sentinels separated by commas", says: says(advice.WriteFullURLs),
 		provoke: func(s *site) { s.exportAddresses("redis://" + addresses(s.sentinels()) + "?master_name=main") },
 		follow:  useClientsAddresses,

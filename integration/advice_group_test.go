@@ -25,7 +25,7 @@ func masterWithReplicas(count int) func(*site) {
 		startEmpty(s.nodes...)
 		s.addReplicas(s.nodes[0], s.machines[1:1+count]...)
 		s.useReplicas(count)
-		s.exits(0, fmt.Sprint("redlock init --max-ttl 10s --replicas ", count))
+		s.exits(0, fmt.Sprint("redlock init --new --max-ttl 10s --replicas ", count))
 	}
 }
 

@@ -106,7 +106,7 @@ var movingAdvice = []adviceRow{
 		setUp: fencedMasters(1),
 		provoke: func(s *site) {
 			startEmpty(s.numbers(2, 3)...)
-			s.exits(0, "REDLOCK_ADDRS=10.0.0.2 redlock init; REDLOCK_ADDRS=10.0.0.3 redlock init")
+			s.exits(0, "REDLOCK_ADDRS=10.0.0.2 redlock init --new; REDLOCK_ADDRS=10.0.0.3 redlock init --new")
 			s.exportAddresses(addresses(s.numbers(1, 2, 3)))
 		},
 		follow: func(s *site, text string) {
@@ -125,10 +125,10 @@ var movingAdvice = []adviceRow{
 			s.nodes = s.machines[:1]
 			startEmpty(s.nodes...)
 			s.setMaxTTL(s.maxTTL)
-			s.exits(0, "redlock init")
+			s.exits(0, "redlock init --new")
 			s.database = 1
 			s.exportURLs("redis://ADDR/1")
-			s.exits(0, "redlock init")
+			s.exits(0, "redlock init --new")
 		},
 		provoke: func(s *site) { s.exportURLs("redis://ADDR") },
 		follow: func(s *site, text string) {

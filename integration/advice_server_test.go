@@ -223,7 +223,7 @@ var serverAdvice = []adviceRow{
 		provoke: func(s *site) {
 			stranger := s.machines[3]
 			startEmpty(stranger)
-			s.exits(0, "REDLOCK_ADDRS=10.0.0.4 redlock init")
+			s.exits(0, "REDLOCK_ADDRS=10.0.0.4 redlock init --new")
 			crash(s.nodes[0])
 			takePlace(stranger, s.nodes[0])
 		},

@@ -118,7 +118,7 @@ func (s databaseSite) wantRefusal(l *redlock.Locker, right int) {
 	_, _ = l.Check(ctx)
 	_, err := l.Lock(ctx, "orders/1")
 	wantErr(s.T, err, redlock.ErrNoQuorum, fmt.Sprint("is in database ", right))
-	if l.Init(s.Context()) == nil {
+	if l.SkipRestartWait(s.Context()) == nil {
 		s.Error("Init has accepted the list")
 	}
 }

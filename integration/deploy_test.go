@@ -117,7 +117,7 @@ func TestEditedSampleFiles(t *testing.T) {
 				c.edit(s)
 				s.nodes = s.machines[:1]
 				startEmpty(s.nodes...)
-				s.exits(0, "redlock init")
+				s.exits(0, "redlock init --new")
 				s.exits(0, asLocks+c.command)
 			})
 		}

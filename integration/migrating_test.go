@@ -594,7 +594,7 @@ func TestLowerMaxTTLOfOneRedis(t *testing.T) {
 	s.setMaxTTL(shortTTL + time.Second)
 	s.nodes = s.machines[:1]
 	startEmpty(s.nodes...)
-	s.prepareOne(skipped)
+	s.prepareOne("redlock init --new")
 	s.exits(0, blocks(read(t, "../docs/migrating.md"), "sh")[0])
 	s.wantMaxTTL(shortTTL)
 	crash(s.nodes...)

@@ -47,8 +47,8 @@ func TestOneRedis(t *testing.T) {
 	}
 }
 
-// prepareOne follows the page's steps, with the given action for the step that acquires a first lock.
-func (s *site) prepareOne(firstLock func(*step)) {
+// prepareOne follows the page's steps, with init in place of redlock init. It returns that step's output.
+func (s *site) prepareOne(init string) (output string) {
 	s.t.Helper()
 	server := s.nodes[0]
 	s.follow(startWithOne,
@@ -66,9 +66,9 @@ func (s *site) prepareOne(firstLock func(*step)) {
 			})
 		},
 		typed, // The site's shell already has the same address.
-		firstLock,
 		func(st *step) {
-			s.wantOutput(st.run(), "problems: 0")
+			output = st.run("redlock init", init)
+			s.wantOutput(output, "problems: 0")
 			if strings.Contains(s.conf, "user locks") {
 				server.must("ACL", "SETUSER", "locks", st.says("+config|get"))
 				s.edit(" +info\n", " +info +config|get\n")
@@ -79,10 +79,11 @@ func (s *site) prepareOne(firstLock func(*step)) {
 			st.typed = true // oneRedisLocker performs this step
 		},
 	)
+	return output
 }
 
 func prepareNewServer(s *site) {
-	s.prepareOne(skipped)
+	s.prepareOne("redlock init --new")
 }
 
 // The server has data, and a lock in redsync's format. Both outlive the steps and a restart.
@@ -91,11 +92,7 @@ func prepareServerInUse(s *site) {
 	server := s.nodes[0]
 	server.must("SET", "data", "1")
 	server.must("SET", "orders/theirs", "owner", "NX", "PX", time.Hour.Milliseconds())
-	s.prepareOne(func(st *step) {
-		output := st.run()
-		s.wantOutput(output, "ends by itself")
-		s.wantOutput(output, "only if no client has ever held a lock")
-	})
+	s.wantOutput(s.prepareOne("redlock init"), "locks that the nodes may have lost")
 	crash(server)
 	boot(server)
 	if got := server.must("EXISTS", "data", "orders/theirs"); got != "2" {
@@ -118,7 +115,7 @@ func prepareAfterFirstErrors(s *site) {
 	s.wantOutput(fmt.Sprint(err), "no quorum ("+s.nodes[0].addr()+": new")
 	s.wantOutput(fmt.Sprint(err), "ends by itself")
 	s.wantOutput(read(s.t, log.Name()), "ends by itself")
-	s.prepareOne(typed)
+	s.prepareOne("redlock init")
 }
 
 // oneRedisLocker creates a locker as the page's last step does.

@@ -128,7 +128,7 @@ func durableServer(s *site) {
 	s.setMaxTTL(s.maxTTL)
 	s.nodes = s.machines[:1]
 	startEmpty(s.nodes...)
-	s.prepareOne(skipped)
+	s.prepareOne("redlock init --new")
 }
 
 func restartFirst(s *site) { s.restart(s.nodes[0]) }

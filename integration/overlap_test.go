@@ -104,7 +104,7 @@ func (o *overlap) connect(all ...*redis.UniversalOptions) {
 	}
 	testutil.Must(o.t, err)
 	o.t.Cleanup(func() { _ = o.locker.Close() })
-	testutil.Must(o.t, o.locker.Init(o.t.Context()))
+	testutil.Must(o.t, o.locker.SkipRestartWait(o.t.Context()))
 }
 
 // through makes overlapping calls before, during and after each event.

@@ -111,7 +111,7 @@ func ExampleLocker_Init() {
 	defer locker.Close()
 
 	ctx := context.Background()
-	if err := locker.Init(ctx); err != nil { // Call it again after each flush.
+	if err := locker.SkipRestartWait(ctx); err != nil { // Call it again after each flush.
 		log.Fatal(err)
 	}
 	_, err = locker.TryLock(ctx, "orders/42")
@@ -128,7 +128,7 @@ func startServer() string {
 
 	locker := dialAs("", []string{server.Addr()})
 	defer locker.Close()
-	if err := locker.Init(context.Background()); err != nil {
+	if err := locker.SkipRestartWait(context.Background()); err != nil {
 		log.Fatal(err)
 	}
 	return server.Addr()

@@ -138,7 +138,7 @@ func (b *addressBook) process(cfg redlock.Config, hosts ...string) bookProcess {
 // initialize sets up a deployment, whose list then stores these hosts.
 func (b *addressBook) initialize(hosts ...string) {
 	operator := b.process(redlock.Config{}, hosts...)
-	testutil.Must(b.t, operator.Init(b.t.Context()))
+	testutil.Must(b.t, operator.SkipRestartWait(b.t.Context()))
 	testutil.Must(b.t, testutil.Lock(b.t, operator.Locker, "load the scripts").Unlock(b.t.Context()))
 	time.Sleep(time.Second)
 	testutil.Must(b.t, operator.Close())

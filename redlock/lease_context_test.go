@@ -233,7 +233,7 @@ func TestNilContext(t *testing.T) {
 			"Lock":   func() { _, _ = l.Lock(none, "k") },
 			"Leader": func() { _, _ = l.Leader(none, "k") },
 			"Check":  func() { _, _ = l.Check(none) },
-			"Init":   func() { _ = l.Init(none) },
+			"Init":   func() { _ = l.SkipRestartWait(none) },
 		} {
 			func() {
 				defer func() {

@@ -59,7 +59,7 @@ func (a *attempt) extendErr() error {
 // observed the step.
 //
 // This argument makes the same assumptions as mutual exclusion: other clients honor the restart
-// wait, and nobody runs redlock init while the nodes have forgotten a lock. If someone does, the
+// wait, and nobody skips it while the nodes have forgotten a lock. If someone does, the
 // blockade ends as soon as the nodes' info reveals it.
 type blockade struct {
 	round    uint32

@@ -40,7 +40,7 @@ func TestDialEnv(t *testing.T) {
 	}
 	setEnv(t, "ADDRS=\ufeff"+strings.Join(addrs, ", ")+"\r\n", "MAX_TTL=8s\r", "DEPLOYMENT=shop")
 	l := dial(redlock.Config{})
-	if err := l.Init(t.Context()); err != nil {
+	if err := l.SkipRestartWait(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	if ttl := testutil.Lock(t, l, "k").TTL(); ttl != 8*time.Second {

@@ -184,7 +184,7 @@ func TestPlainNamesOneKey(t *testing.T) {
 				t.Errorf("cluster %t: Check returned %+v and %v", isCluster, h, err)
 			}
 			testutil.Must(t, errorOf(a.Nodes(t.Context())))
-			testutil.Must(t, errors.Join(a.Init(t.Context()), a.Close(), b.Close()))
+			testutil.Must(t, errors.Join(a.SkipRestartWait(t.Context()), a.Close(), b.Close()))
 		})
 	}
 }

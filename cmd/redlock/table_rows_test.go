@@ -241,7 +241,7 @@ func nodesOfLocker(c *cell) error {
 	return err
 }
 
-func initLocker(c *cell) error { return c.locker().Init(c.Context()) }
+func initLocker(c *cell) error { return c.locker().SkipRestartWait(c.Context()) }
 
 // ticketVerb runs a subcommand that prints a ticket valid for d.
 func (c *cell) ticketVerb(d time.Duration, args ...string) error {
@@ -260,7 +260,7 @@ func redlockLock(c *cell) error {
 }
 func redlockExtend(c *cell) error { return c.ticketVerb(2*ticketTime, "extend", c.ticket) }
 func redlockUnlock(c *cell) error { return c.verb(&ticket{}, "unlock", c.ticket) }
-func redlockInit(c *cell) error   { return c.verb(&inspect.Status{}, "init") }
+func redlockInit(c *cell) error   { return c.verb(&inspect.Status{}, "init", "--new") }
 func redlockDoctor(c *cell) error { return c.verb(&struct{}{}, "doctor") }
 func redlockNodes(c *cell) error  { return c.verb(&struct{}{}, "nodes") }
 

@@ -82,7 +82,7 @@ func newCluster(t *testing.T, shortTTL time.Duration, programs ...string) *clust
 	locker, err := redlock.Dial(c.addrs, redlock.Config{})
 	must(t, err)
 	defer locker.Close()
-	until(t, "the servers", func() bool { return locker.Init(t.Context()) == nil })
+	until(t, "the servers", func() bool { return locker.SkipRestartWait(t.Context()) == nil })
 	return c
 }
 

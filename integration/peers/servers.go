@@ -72,7 +72,7 @@ func startGroup(ctx context.Context, spec testbed.Spec) (_ servers, err error) {
 		return nil, err
 	}
 	defer locker.Close()
-	return group{bed, master}, testbed.Patiently(ctx, locker.Init)
+	return group{bed, master}, testbed.Patiently(ctx, locker.SkipRestartWait)
 }
 
 // startOneRedis starts a single Redis server, regardless of the workload's number of nodes.

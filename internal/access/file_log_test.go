@@ -38,7 +38,7 @@ func TestLockersLogAnInvalidFile(t *testing.T) {
 
 	testutil.Must(t, os.WriteFile(file, []byte("NEXT\nSECRET"), 0o600))
 	for l, log := range logs {
-		testutil.Must(t, l.Init(t.Context()))
+		testutil.Must(t, l.SkipRestartWait(t.Context()))
 		testutil.Must(t, testutil.Lock(t, l, "key").Unlock(t.Context()))
 
 		// Close flushes the log. It reports a node that lags 250 ms behind the majority, as one can on a busy machine.

@@ -37,7 +37,7 @@ func onNetwork(t *testing.T, nodes, spare string, test func(n *network)) {
 		}
 
 		l := n.client(nodes)
-		testutil.Must(t, l.Init(t.Context()))
+		testutil.Must(t, l.SkipRestartWait(t.Context()))
 		testutil.Must(t, l.Close())
 		n.visit(nodes)
 		test(n)

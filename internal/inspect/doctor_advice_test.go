@@ -65,7 +65,7 @@ func TestDoctorAdvisesStartingAMajority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := start(t, "abcde")
 		l := all.locker(t, "abcde", redlock.Config{})
-		testutil.Must(t, l.Init(t.Context()))
+		testutil.Must(t, l.SkipRestartWait(t.Context()))
 		all['d'].SetFault(memory.Cut)
 		all['e'].SetFault(memory.Cut)
 		all['a'].Restart(true)
@@ -90,7 +90,7 @@ func TestDoctorAdvisesStartingAMajority(t *testing.T) {
 // doctor advises waiting only if a node's restart wait is running, and the node will grant locks after it.
 func TestDoctorAdvisesWaitingOnlyIfThatHelps(t *testing.T) {
 	initialize := func(t *testing.T, all servers) {
-		testutil.Must(t, all.locker(t, "abc", redlock.Config{}).Init(t.Context()))
+		testutil.Must(t, all.locker(t, "abc", redlock.Config{}).SkipRestartWait(t.Context()))
 	}
 
 	for name, c := range map[string]struct {

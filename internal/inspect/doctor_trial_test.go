@@ -20,7 +20,7 @@ func TestDoctorTriesALock(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				all := start(t, "abc")
 				cfg := redlock.Config{Mode: mode, MaxTTL: usual.MaxTTL}
-				testutil.Must(t, all.locker(t, "abc", cfg).Init(t.Context()))
+				testutil.Must(t, all.locker(t, "abc", cfg).SkipRestartWait(t.Context()))
 				d := To(all.options("abc"), cfg, func() (*redlock.Locker, error) { return all.locker(t, "abc", cfg), nil })
 				defer d.Close()
 

@@ -21,7 +21,7 @@ func (all servers) durable(t *testing.T, names string) {
 	t.Helper()
 	d := all.operator(t, names, usual)
 	defer d.Close()
-	if s := d.Init(t.Context(), members.Setup{Durable: true}); slices.ContainsFunc(s.Nodes, func(n Node) bool { return n.Error != "" }) {
+	if s := d.Init(t.Context(), members.Setup{IsNew: true, Durable: true}); slices.ContainsFunc(s.Nodes, func(n Node) bool { return n.Error != "" }) {
 		t.Fatalf("got %+v", s.Nodes)
 	}
 }
@@ -183,7 +183,7 @@ func TestLoweredMaxTTL(t *testing.T) {
 		all := start(t, "abc")
 		long := schema.Settings{MaxTTL: time.Minute}
 		l := all.locker(t, "abc", redlock.Config{MaxTTL: long.MaxTTL, TTL: time.Minute, NoRenew: true})
-		if err := l.Init(t.Context()); err != nil {
+		if err := l.SkipRestartWait(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		lease := testutil.Lock(t, l, "key")

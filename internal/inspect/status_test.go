@@ -58,7 +58,7 @@ func startRealGroup(t *testing.T, args ...string) realGroup {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	g.await("<nil>", func() any { return l.Init(t.Context()) })
+	g.await("<nil>", func() any { return l.SkipRestartWait(t.Context()) })
 	return g
 }
 

@@ -53,7 +53,7 @@ func TestInitRefusesOtherSettingsDuringWait(t *testing.T) {
 	for state, prepare := range map[string]func(*testing.T, []*memory.Node){
 		"first wait": func(t *testing.T, s []*memory.Node) { startFirstWait(t, stored, s...) },
 		"after a restart": func(t *testing.T, s []*memory.Node) {
-			initialize(t, open(t, s, stored), members.Setup{})
+			initialize(t, open(t, s, stored), members.Setup{IsNew: true})
 			for _, n := range s {
 				n.Restart(false)
 			}
@@ -71,7 +71,7 @@ func TestInitRefusesOtherSettingsDuringWait(t *testing.T) {
 					servers := []*memory.Node{all['a'], all['b'], all['c']}
 					prepare(t, servers)
 					before := storedOn(servers...)
-					for i, err := range initialize(t, open(t, servers, own), members.Setup{}) {
+					for i, err := range initialize(t, open(t, servers, own), members.Setup{IsNew: true}) {
 						if nodeerr.CodeOf(err) != nodeerr.OtherSettings {
 							t.Errorf("node %d: got %v, want a refusal of the settings", i+1, err)
 						}
@@ -96,7 +96,7 @@ func TestInitLosesRaceWithClient(t *testing.T) {
 			_ = n.Set("quorumlock:nodes", want[1])
 		}))
 		g := open(t, []*memory.Node{n}, schema.Settings{MaxTTL: 10 * time.Second, Nodes: 1})
-		if err := initialize(t, g, members.Setup{Durable: true})[0]; nodeerr.CodeOf(err) != nodeerr.OtherSettings {
+		if err := initialize(t, g, members.Setup{IsNew: true, Durable: true})[0]; nodeerr.CodeOf(err) != nodeerr.OtherSettings {
 			t.Errorf("got %v, want a refusal of the settings", err)
 		}
 	})
@@ -108,7 +108,7 @@ func TestRefusedInitLeavesNodesEmpty(t *testing.T) {
 		n := testutil.Server(t, "a:6379")
 		g := open(t, []*memory.Node{n}, schema.Settings{MaxTTL: 30 * time.Second, Nodes: 1, Replicas: 1})
 		for range 2 {
-			if err := initialize(t, g, members.Setup{})[0]; nodeerr.CodeOf(err) != nodeerr.Unconfirmed {
+			if err := initialize(t, g, members.Setup{IsNew: true})[0]; nodeerr.CodeOf(err) != nodeerr.Unconfirmed {
 				t.Errorf("got %v, want an error about the missing replica", err)
 			}
 		}
@@ -121,7 +121,7 @@ func TestRefusedInitLeavesNodesEmpty(t *testing.T) {
 // A client with a longer MaxTTL extends the first restart wait. Init must look for locks of that
 // length, and must keep the whole wait if it finds one.
 func TestInitKeepsExtendedWait(t *testing.T) {
-	for name, setup := range map[string]members.Setup{"not durable": {}, "durable": {Durable: true}} {
+	for name, setup := range map[string]members.Setup{"not durable": {IsNew: true}, "durable": {IsNew: true, Durable: true}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := testutil.Server(t, "a:6379")

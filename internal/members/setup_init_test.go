@@ -53,7 +53,7 @@ func TestInit(t *testing.T) {
 	// used makes the nodes look like a deployment that has granted locks.
 	used := func(t *testing.T, s schema.Settings, servers ...*memory.Node) {
 		t.Helper()
-		for _, err := range initialize(t, open(t, servers, s), members.Setup{}) {
+		for _, err := range initialize(t, open(t, servers, s), members.Setup{IsNew: true}) {
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -68,28 +68,28 @@ func TestInit(t *testing.T) {
 		setup   members.Setup
 		want    [4]string // by server; of the last one, if the settings are for four
 	}{
-		"new":                       {nil, three, members.Setup{}, [4]string{}},
-		"a name that begins with -": {nil, schema.Settings{MaxTTL: 30 * time.Second, Nodes: 3, Deployment: "-a"}, members.Setup{}, [4]string{}},
-		"used":                      {func(t *testing.T, s []*memory.Node) { used(t, three, s[:3]...) }, three, members.Setup{}, [4]string{}},
+		"new":                       {nil, three, members.Setup{IsNew: true}, [4]string{}},
+		"a name that begins with -": {nil, schema.Settings{MaxTTL: 30 * time.Second, Nodes: 3, Deployment: "-a"}, members.Setup{IsNew: true}, [4]string{}},
+		"used":                      {func(t *testing.T, s []*memory.Node) { used(t, three, s[:3]...) }, three, members.Setup{IsNew: true}, [4]string{}},
 		"a client has begun the wait": {func(t *testing.T, s []*memory.Node) {
 			if _, err := schema.ReadInfo(t.Context(), open(t, s[:1], three).Members.Load().Nodes[0].Client(),
 				three, schema.Update{Settings: true}); err != nil {
 				t.Fatal(err)
 			}
-		}, three, members.Setup{}, [4]string{}},
-		"one is down": {func(_ *testing.T, s []*memory.Node) { s[1].SetFault(memory.Cut) }, three, members.Setup{}, [4]string{fine, "refused"}},
-		"one has forgotten": {func(t *testing.T, s []*memory.Node) { used(t, three, s[:3]...); s[2].Restart(true) }, three, members.Setup{},
+		}, three, members.Setup{IsNew: true}, [4]string{}},
+		"one is down": {func(_ *testing.T, s []*memory.Node) { s[1].SetFault(memory.Cut) }, three, members.Setup{IsNew: true}, [4]string{fine, "refused"}},
+		"one has forgotten": {func(t *testing.T, s []*memory.Node) { used(t, three, s[:3]...); s[2].Restart(true) }, three, members.Setup{IsNew: true},
 			[4]string{fine, fine, forgets}},
-		"one has a lock": {func(_ *testing.T, s []*memory.Node) { s[0].Set("k", owner); s[0].SetTTL("k", time.Second) }, three, members.Setup{},
+		"one has a lock": {func(_ *testing.T, s []*memory.Node) { s[0].Set("k", owner); s[0].SetTTL("k", time.Second) }, three, members.Setup{IsNew: true},
 			[4]string{forgets, forgets, forgets}},
 		"one has a lock of redsync": {func(_ *testing.T, s []*memory.Node) {
 			s[0].Set("k", "uNIBu/aTRfSFNOpvLBBx9Q==")
 			s[0].SetTTL("k", time.Second)
 		}, three,
-			members.Setup{}, [4]string{forgets, forgets, forgets}},
-		"a shorter MaxTTL": {func(t *testing.T, s []*memory.Node) { used(t, three, s[:3]...) }, settings(time.Second, 3), members.Setup{},
+			members.Setup{IsNew: true}, [4]string{forgets, forgets, forgets}},
+		"a shorter MaxTTL": {func(t *testing.T, s []*memory.Node) { used(t, three, s[:3]...) }, settings(time.Second, 3), members.Setup{IsNew: true},
 			[4]string{"set up for MaxTTL 30s, but this client has 1s", "MaxTTL", "MaxTTL"}},
-		"not durable": {nil, three, members.Setup{Durable: true}, [4]string{"SET appendfsync always", "appendfsync", "appendfsync"}},
+		"not durable": {nil, three, members.Setup{IsNew: true, Durable: true}, [4]string{"SET appendfsync always", "appendfsync", "appendfsync"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -155,7 +155,7 @@ func TestDurable(t *testing.T) {
 					}
 					return n.Answer(p, cmd, args...)
 				})
-				nodes, durable := open(t, []*memory.Node{n}, single), members.Setup{Durable: true}
+				nodes, durable := open(t, []*memory.Node{n}, single), members.Setup{IsNew: true, Durable: true}
 				n.SetInfo(map[string]string{"aof_rewrite_in_progress": "1"}) // it was switched on just now
 				if err := initialize(t, nodes, durable)[0]; err == nil {
 					t.Error("got a durable node whose append-only file is not complete")

@@ -57,7 +57,7 @@ func TestCommandOutlivesAnOutage(t *testing.T) {
 					network.SetRTT(ms)
 					r, steps := holdingBy(t, ttl, func(cfg redlock.Config) *redlock.Locker {
 						l := testutil.Locker(t, cfg, testutil.Options(server.Name, network.Dialer(func() *memory.Node { return server })))
-						testutil.Must(t, l.Init(t.Context()))
+						testutil.Must(t, l.SkipRestartWait(t.Context()))
 						return l
 					})
 					watch := func(d time.Duration) {

@@ -47,7 +47,7 @@ func (o commandOutage) signaled(t *testing.T, phase time.Duration) (isDue bool) 
 		steps, err := newSteps(spec, cfg)
 		testutil.Must(t, err)
 		l := testutil.Locker(t, cfg, options)
-		testutil.Must(t, l.Init(t.Context()))
+		testutil.Must(t, l.SkipRestartWait(t.Context()))
 		supervision.Enable(l, &renewPolicy{spec, cfg, steps})
 		lease := testutil.Lock(t, l, "k")
 		watch := func(d time.Duration) {

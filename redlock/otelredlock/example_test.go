@@ -35,7 +35,7 @@ func ExampleObserver() {
 	defer locker.Close()
 
 	ctx := context.Background()
-	if err := locker.Init(ctx); err != nil { // only because this server is a throwaway
+	if err := locker.SkipRestartWait(ctx); err != nil { // only because this server is a throwaway
 		log.Fatal(err)
 	}
 

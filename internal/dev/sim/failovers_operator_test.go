@@ -103,12 +103,12 @@ func (f *fleet) init(r *rand.Rand) {
 			s.allowEvictions()
 		}
 	}
-	setup := members.Setup{Durable: f.replicas == 0 && r.IntN(4) > 0}
+	setup := members.Setup{IsNew: true, Durable: f.replicas == 0 && r.IntN(4) > 0}
 	f.note("init %s --replicas %d; durable: %t, may evict: %t", options[0].Addr, f.initial, setup.Durable, evicts)
 	f.commandAt(p, options, func(d *inspect.Deployment) {
 		status := d.Init(context.Background(), setup)
 		if setup.Durable && evicts && status.Nodes[0].Error != "" { // init may reject the durable mark.
-			status = d.Init(context.Background(), members.Setup{})
+			status = d.Init(context.Background(), members.Setup{IsNew: true})
 		}
 		for _, n := range status.Nodes {
 			if n.Error != "" {

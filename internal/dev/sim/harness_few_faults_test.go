@@ -39,7 +39,7 @@ func (w *simulation) launchSmall(id int, ttl time.Duration) *process {
 	cfg := redlock.Config{TTL: ttl.Truncate(time.Millisecond), MaxTTL: w.maxTTL, NodeTimeout: redlock.DefaultNodeTimeout, Mode: w.mode()}
 	p := w.open(id, cfg, w.random(1000+uint64(id)))
 	if id == 1 {
-		if err := p.locker.Init(context.Background()); err != nil {
+		if err := p.locker.SkipRestartWait(context.Background()); err != nil {
 			w.t.Fatal(err)
 		}
 	}

@@ -144,7 +144,7 @@ func newSimulation(t *testing.T, seed uint64) *simulation {
 			w.clients = append(w.clients, &client{simulation: w, id: id, process: w.processes[i], r: w.random(uint64(id))})
 		}
 	}
-	if err := w.processes[0].Load().locker.Init(context.Background()); err != nil {
+	if err := w.processes[0].Load().locker.SkipRestartWait(context.Background()); err != nil {
 		t.Fatal(err)
 	}
 	return w

@@ -71,7 +71,7 @@ func newSite(t *testing.T, seed uint64) *site {
 	s.listTTL = pick(s.r, maxTTLs[0], maxTTLs[0], maxTTLs[1])
 	s.leastTTL.Store(int64(s.listTTL))
 	s.note("init %s --max-ttl %v", names(w.given), s.listTTL)
-	s.init(members.Setup{})
+	s.init(members.Setup{IsNew: true})
 	for i := range 3 {
 		w.processes = append(w.processes, new(atomic.Pointer[process]))
 		w.processes[i].Store(s.launch(i+1, s.r))

@@ -73,7 +73,7 @@ func requiredWorld(t *testing.T, cfg redlock.Config, args ...string) *world {
 	w.bed = startBed(t, testbed.Spec{Kind: testbed.Process, Layout: testbed.Sentinel, Args: args})
 	w.group, _ = access.GroupAt(w.bed.AdminAddrs()[0])
 	l := w.dial()
-	w.eventually("the node is set up", func() error { return l.Init(t.Context()) })
+	w.eventually("the node is set up", func() error { return l.SkipRestartWait(t.Context()) })
 	return w
 }
 

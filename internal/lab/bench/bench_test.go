@@ -238,7 +238,7 @@ func TestRun(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer locker.Close()
-	if err := testbed.Patiently(t.Context(), locker.Init); err != nil {
+	if err := testbed.Patiently(t.Context(), locker.SkipRestartWait); err != nil {
 		t.Fatal(err)
 	}
 	cfg.Existing, cfg.Processes = nodes.Addrs()[:2], 2

@@ -36,7 +36,7 @@ func (r *run) markDurable(ctx context.Context) error {
 		return err
 	}
 	defer d.Close()
-	for _, n := range d.Init(ctx, members.Setup{Durable: true}).Nodes {
+	for _, n := range d.Init(ctx, members.Setup{IsNew: true, Durable: true}).Nodes {
 		if n.Error != "" {
 			return fmt.Errorf("mark %s as durable: %s", n.Addr, n.Error)
 		}

@@ -90,7 +90,7 @@ func TestAttachCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer locker.Close()
-	if err := Patiently(t.Context(), locker.Init); err != nil {
+	if err := Patiently(t.Context(), locker.SkipRestartWait); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := locker.Lock(t.Context(), "run/key"); err != nil {

@@ -17,7 +17,7 @@ import (
 func newClient(t *testing.T) (*Client, *memory.Node) {
 	n := testutil.Server(t, "a:6379")
 	l := testutil.Locker(t, redlock.Config{}, testutil.Options(n.Name, n.Connect))
-	testutil.Must(t, l.Init(t.Context()))
+	testutil.Must(t, l.SkipRestartWait(t.Context()))
 	began := time.Now().Add(-time.Second)
 	return &Client{
 		Locker: l, Random: rand.New(rand.NewPCG(1, 1)), Record: func(history.Attempt) {},

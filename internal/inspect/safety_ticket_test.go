@@ -103,7 +103,8 @@ func (all servers) useWithout(t *testing.T, away byte) (ticket string) {
 	l := all.locker(t, "abc", redlock.Config{})
 	ticket = detach(t, l, "deploy")
 	all[away].SetFault(memory.Cut)
-	if _, err := l.UnlockTicket(t.Context(), ticket); err != nil {
+	// If a node still has an earlier ticket instead, the nodes that are up cannot prove that this one was valid.
+	if _, err := l.UnlockTicket(t.Context(), ticket); err != nil && !errors.Is(err, redlock.ErrNoQuorum) {
 		t.Fatal(err)
 	}
 	_ = l.Close()

@@ -37,7 +37,7 @@ var calls = kind{"Calls", func(t *testing.T, seed uint64) *simulation {
 	type play = func(*episode)
 	plays := []play{
 		(*episode).runFunction, (*episode).runFunction, (*episode).runJob, (*episode).lockAndUnlock, (*episode).closeLocker,
-		(*episode).expire,
+		(*episode).closeUnderFunction, (*episode).expire,
 	}
 	if w.plain {
 		plays = append(plays, (*episode).keepLongKey, (*episode).keepLongKey, (*episode).keepLongKey)
@@ -232,27 +232,51 @@ func (e *episode) expire() {
 
 // closeLocker calls Close while a lease is held, and replaces the subject.
 func (e *episode) closeLocker() {
-	// Close waits for up to five seconds or one window, which must cover a reconnect and the release.
-	outlasts := min(3*time.Second, e.maxTTL/2)
-	p := e.subject
-	e.lock(workload.Call{Strategy: pick(e.r, workload.Lock, workload.Do), Use: func(h *workload.Holding) {
+	e.lock(workload.Call{Strategy: workload.Lock, Use: func(h *workload.Holding) {
 		e.work(h)
 		h.Attempt.End(e.now(), h.Lease)
-		began := e.now()
-		err := p.close()
-		e.note("Close returns %v", err)
-		took := e.now() - began
-		e.trouble.running.Wait()
-		time.Sleep(e.trouble.roundTrip + usualTrip) // Let in-flight requests arrive.
-		free := except(e.working, e.holders(h.Lease.Owner()))
-		switch {
-		case err == nil && isMajority(e.holders(h.Lease.Owner()), e.nodes):
-			e.broken("Close returned nil, but a majority still stores %s", e.key)
-		case !h.Attempt.Lost && !isMajority(free, e.nodes) && e.trouble.until < began+outlasts:
-			e.broken("Close gave up after %v, although a majority was back after %v, so nobody can lock %s: %v", took, e.trouble.until-began, e.key, err)
+		e.closeAndExpectFree(h.Lease.Owner(), h.Attempt.Lost)
+	}})
+	e.subject = e.open(e.subject.id, e.subject.cfg, e.r)
+}
+
+// closeUnderFunction calls Close while a function is running that needs a moment to stop, and replaces the subject.
+// The key stays locked until the function has returned.
+func (e *episode) closeUnderFunction() {
+	var closing sync.WaitGroup
+	stopping := upTo(e.r, redlock.DefaultNodeTimeout)
+	e.lock(workload.Call{Strategy: e.strategy(workload.Do, workload.Elect, workload.Lock.WithLeaseDo()), Use: func(h *workload.Holding) {
+		e.work(h)
+		h.Attempt.End(e.now(), h.Lease)
+		owner, isLost, trusted := h.Lease.Owner(), h.Attempt.Lost, e.now()+h.Lease.Left()
+		closing.Go(func() { e.closeAndExpectFree(owner, isLost) })
+		<-h.Lease.Done()
+		time.Sleep(stopping)
+		if e.now() < trusted && !e.trouble.forgets && !isMajority(e.holders(owner), e.nodes) {
+			e.broken("Close has freed %s under a function that took %v to stop", e.key, stopping)
 		}
 	}})
-	e.subject = e.open(p.id, p.cfg, e.r)
+	closing.Wait()
+	e.subject = e.open(e.subject.id, e.subject.cfg, e.r)
+}
+
+// closeAndExpectFree closes the subject's locker, and compares the result with what the nodes store for owner.
+func (e *episode) closeAndExpectFree(owner string, isLost bool) {
+	// Close waits for up to five seconds or one window, which must cover a reconnect and the release.
+	outlasts := min(3*time.Second, e.maxTTL/2)
+	began := e.now()
+	err := e.subject.close()
+	e.note("Close returns %v", err)
+	took := e.now() - began
+	e.trouble.running.Wait()
+	time.Sleep(e.trouble.roundTrip + usualTrip) // Let in-flight requests arrive.
+	free := except(e.working, e.holders(owner))
+	switch {
+	case err == nil && isMajority(e.holders(owner), e.nodes):
+		e.broken("Close returned nil, but a majority still stores %s", e.key)
+	case !isLost && !isMajority(free, e.nodes) && e.trouble.until < began+outlasts:
+		e.broken("Close gave up after %v, although a majority was back after %v, so nobody can lock %s: %v", took, e.trouble.until-began, e.key, err)
+	}
 }
 
 // holders returns the nodes that store the episode's key for owner.

@@ -93,7 +93,7 @@ func (f *fleet) commandAt(p *instance, options []*redis.Options, do func(*inspec
 // evict keys.
 func (f *fleet) init(r *rand.Rand) {
 	p := f.newInstance(0, r)
-	p.cfg.Replicas = f.initial
+	p.cfg.Replicas = cmp.Or(f.initial, redlock.IgnoreReplicas)
 	options, byOwnAddress, evicts := f.optionsOf(p), r.IntN(2) == 0, r.IntN(4) == 0
 	for i, s := range f.shards {
 		if byOwnAddress {

@@ -145,6 +145,7 @@ type instance struct {
 func (f *fleet) newInstance(id int, r *rand.Rand) *instance {
 	p := &instance{id: id, routes: make(map[*shard]*memory.Link)}
 	p.cfg = redlock.Config{Name: fmt.Sprint("process ", id), MaxTTL: f.maxTTL, TTL: f.maxTTL, NodeTimeout: timeout}
+	p.cfg.Replicas = redlock.IgnoreReplicas // as in an operator's command
 	p.link.Slow(100*time.Microsecond+exponential(r, time.Millisecond), 0)
 	for _, s := range f.shards {
 		p.routes[s] = &memory.Link{}
@@ -152,10 +153,10 @@ func (f *fleet) newInstance(id int, r *rand.Rand) *instance {
 	return p
 }
 
-// startInstance returns a process with a locker that uses the given Replicas setting.
+// startInstance returns a process with a locker that uses the given Replicas setting. With 0, it follows the nodes.
 func (f *fleet) startInstance(id, replicas int, r *rand.Rand) *instance {
 	p := f.newInstance(id, r)
-	p.cfg.Replicas = replicas
+	p.cfg.Replicas = cmp.Or(replicas, redlock.IgnoreReplicas)
 	p.cfg.TTL = pick(r, f.maxTTL, f.maxTTL, f.maxTTL/2)
 	p.cfg.NoRenew = r.IntN(4) == 0
 	p.locker = f.newLocker(p, f.optionsOf(p))

@@ -368,10 +368,10 @@ func TestChangeWithMixedDatabases(t *testing.T) {
 		defer d.Close()
 		return d.Change(t.Context(), addrs, schema.Settings{}, func(inspect.Step) {})
 	}
-	right := []string{addrs[0], addrs[1], addrs[2] + "/2"}
+	right := []string{addrs[0] + "/0", addrs[1] + "/0", addrs[2] + "/2"}
 	l := ready(t, right, brief)
 
-	if err := change(addrs[0]+"/2", addrs[1], right[2]); !errors.Is(err, members.ErrWrongDatabase) {
+	if err := change(addrs[0]+"/2", right[1], right[2]); !errors.Is(err, members.ErrWrongDatabase) {
 		t.Fatalf("with a mistyped list: got %v", err)
 	}
 	testutil.Must(t, change(right...))
@@ -429,7 +429,7 @@ func TestMixedDatabasesThatCannotBeRead(t *testing.T) {
 	small := start(t, testbed.Spec{Nodes: 1, Args: []string{"--databases", "1"}})
 	others := start(t, testbed.Spec{Nodes: 2})
 	addUser(t, others.Nodes()[0], "-select")
-	addrs := []string{small.Addrs()[0], "redis://locks:secret@" + others.Addrs()[0], "redis://" + others.Addrs()[1] + "/2"}
+	addrs := []string{small.Addrs()[0] + "/0", "redis://locks:secret@" + others.Addrs()[0] + "/0", "redis://" + others.Addrs()[1] + "/2"}
 	l := ready(t, addrs, brief)
 
 	ask(t, small.Nodes()[0], "FLUSHALL")

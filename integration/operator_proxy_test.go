@@ -46,7 +46,7 @@ func TestOperatorBehindTwemproxy(t *testing.T) {
 
 			for i, lease := range leases {
 				s.wantOutput(s.exits(0, "redlock status --plain "+lease.Key()), "held by "+lease.Owner())
-				s.wantOutput(s.exits(0, "redlock unlock --force --plain "+lease.Key()), "revoked the lease")
+				s.wantOutput(s.exits(0, "redlock unlock --force --plain --max-ttl 30s "+lease.Key()), "revoked the lease")
 				wantErr(t, lease.Extend(t.Context()), redlock.ErrLost)
 				left := ask(t, bed.Nodes()[i], "PTTL", lease.Key()).(int64)
 				if left > schema.RestartWait(redlock.DefaultMaxTTL).Milliseconds() {
@@ -69,8 +69,8 @@ func TestOperatorBesideFailedShard(t *testing.T) {
 		testutil.Must(t, bed.Nodes()[down].Kill(t.Context()))
 
 		s.wantOutput(s.exits(1, "redlock list --plain"), "proxy that shards keys")
-		s.wantOutput(s.exits(1, "redlock unlock --force --plain "+leases[down].Key()), "Not freed")
-		s.wantOutput(s.exits(0, "redlock unlock --force --plain "+leases[1-down].Key()), "revoked the lease")
+		s.wantOutput(s.exits(1, "redlock unlock --force --plain --max-ttl 30s "+leases[down].Key()), "Not freed")
+		s.wantOutput(s.exits(0, "redlock unlock --force --plain --max-ttl 30s "+leases[1-down].Key()), "revoked the lease")
 	}
 }
 

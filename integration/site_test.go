@@ -121,8 +121,10 @@ func (s *site) numbers(numbers ...int) (machines []*machine) {
 // setUp starts the first machines as nodes, and types the commands of docs/deploy, but skips the restart wait.
 func (s *site) setUp(count int) {
 	s.t.Helper()
-	s.setUpBy(count, "redlock init --new")
+	s.setUpBy(count, initNew)
 }
+
+const initNew = "redlock init --new"
 
 // setUpBy is like setUp, with init in place of the manual's redlock init.
 func (s *site) setUpBy(count int, init string) {

@@ -12,8 +12,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
+	"github.com/quorumlock/quorumlock/redlock/fencing"
 )
 
 // This file follows the changelog's upgrade steps, while a client of the last release holds a lock.
@@ -85,6 +88,16 @@ var upgradeSteps = map[string]upgradeStep{
 		follow:  func(u *upgrade) { u.flags = "--max-ttl 30s" },
 	},
 	"a script runs init": {says: "1.2 times `MaxTTL`", command: "redlock init", follow: func(*upgrade) {}},
+	"a server becomes a daemon": {
+		says: "`setsid -f`", follow: func(*upgrade) {},
+		command: `redlock run orders/free -- setsid -f sh -c 'while [ -e password ]; do sleep 0.1; done' >/dev/null 2>&1`,
+	},
+	"a script executes its service": {
+		says: "`exec` the service", follow: func(*upgrade) {},
+		command: `rm -f ready
+			"$program" run orders/free -c 'exec sh -c "trap \"exit 0\" HUP; touch ready; while :; do sleep 0.1; done"' &
+			until [ -e ready ]; do sleep 0.1; done; kill -HUP $!; wait $!`,
+	},
 }
 
 // Each step ends its refusal, works with both releases, and costs the old client neither its lease nor its key.
@@ -149,6 +162,14 @@ func TestUpgradeStepsOfAProgram(t *testing.T) {
 	if _, err := l.UnlockTicket(ctx, ticket); err != nil {
 		t.Errorf("UnlockTicket of the old client's ticket = %v, want nil", err)
 	}
+
+	// The user of the data may use a script's additional key.
+	u.wantOutput(read(t, "../CHANGELOG.md"), "`~{account/7}:fence*`")
+	u.nodes[0].must("ACL", "SETUSER", "data", "on", ">secret", "+@all", "~account/7", "~{account/7}:fence*")
+	data := redis.NewClient(&redis.Options{Addr: u.nodes[0].addr(), Username: "data", Password: "secret"})
+	defer data.Close()
+	deposit := fencing.NewScript("return redis.call('INCRBY', KEYS[1], 100)")
+	testutil.Must(t, deposit.Run(ctx, data, 1, []string{"account/7"}).Err())
 
 	// Close comes after the function, and frees the key for the old client.
 	release()

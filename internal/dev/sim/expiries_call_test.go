@@ -303,6 +303,7 @@ func (c *expiryCall) force() {
 
 	d := inspect.To(c.options(), c.cfg, func() (*redlock.Locker, error) { return c.dial(), nil })
 	defer d.Close()
+	d.ClientsMaxTTL = c.maxTTL
 	d.Force(context.Background(), c.key, "sim")
 	c.checkForced(began)
 }

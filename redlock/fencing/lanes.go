@@ -29,7 +29,9 @@ type lanes struct {
 }
 
 // processLanes is shared by all Scripts, so that they share a key's lanes.
-var processLanes = &lanes{owner: rand.Text(), busy: make(map[lane]bool)}
+var processLanes = newLanes()
+
+func newLanes() *lanes { return &lanes{owner: rand.Text(), busy: make(map[lane]bool)} }
 
 type lane struct {
 	fenceKey string
@@ -55,7 +57,7 @@ func (all *lanes) enter(fenceKey string) (_ lane, call uint64) {
 }
 
 // leave frees a lane. If its call is only queued in a pipeline, a later call could overtake it, and it would be taken
-// for a copy. All later calls then get new lanes.
+// for a copy. All later calls then get new lanes. Only a wrapped pipeline does that to the process's lanes.
 func (all *lanes) leave(l lane, isQueued bool) {
 	all.mu.Lock()
 	defer all.mu.Unlock()

@@ -132,7 +132,7 @@ func (l *Locker) awaitWork(working []*attempt, canceled clock.Instant) {
 }
 
 // timeForWork reports whether Close has left the attempt's keys to a function that is still running. That function
-// gets a fifth of the TTL to return, as it does after losing its lease.
+// gets a fifth of the TTL to return.
 func (a *attempt) timeForWork() (limit time.Duration, isWorking bool) {
 	a.mu.Lock()
 	defer a.unlockMu()

@@ -5,11 +5,15 @@ import (
 	"context"
 	"errors"
 	"net"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
 )
@@ -73,4 +77,50 @@ func TestForceWaitsForTheHolder(t *testing.T) {
 			t.Errorf("another client has the key, and its first holder has got %v", err)
 		}
 	})
+}
+
+// Without ClientsMaxTTL, Force shortens no Plain lease that got its long expiry after Force had read the key.
+func TestForceKeepsAKeyThatBecameLong(t *testing.T) {
+	const owner = "6d6cc6ac-5e37-8a35-9b9d-b4a4a0e0d4ac"
+	for name, c := range map[string]struct {
+		isPlain bool
+		value   string
+		left    time.Duration
+	}{
+		"the holder extends it":        {true, owner, 10 * time.Second},
+		"a lease replaces a long note": {false, protocol.ForcedPrefix + "earlier", time.Hour},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				all := start(t, "a")
+				client := redis.NewClient(all.options("a")[0])
+				defer client.Close()
+				if err := client.Set(t.Context(), "k", c.value, c.left).Err(); err != nil {
+					t.Fatal(err)
+				}
+
+				lengthen := sync.OnceFunc(func() { client.Set(t.Context(), "k", owner, time.Hour) })
+				options := all.options("a")
+				options[0].Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+					conn, err := all['a'].Dialer(&memory.Link{})(ctx, network, addr)
+					return watched{conn, func(p []byte) {
+						if bytes.Contains(p, []byte("by force by ops")) {
+							lengthen()
+						}
+					}}, err
+				}
+				cfg := redlock.Config{}
+				if c.isPlain {
+					cfg.Mode = redlock.Plain
+				}
+				d := To(options, cfg, nil)
+				defer d.Close()
+
+				d.Force(t.Context(), "k", "ops")
+				if left := client.PTTL(t.Context(), "k").Val(); left < 59*time.Minute {
+					t.Errorf("Force left %v of a Plain lease's hour", left)
+				}
+			})
+		})
+	}
 }

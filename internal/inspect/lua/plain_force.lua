@@ -3,9 +3,10 @@
 --
 -- KEYS   the key
 -- ARGV   the value that the key gets; the restart wait in ms; the first 1000 bytes of the value
---        that it must have
+--        that it must have; 1 if the key must not be shortened
 --
 -- Replies 0 if the key has another holder by now, and otherwise 1. It changes only locks.
+-- If it may not shorten the key and would have to, it replies the error LONGKEY.
 --
 -- Rules:
 --   R1  The key stays taken until it would have expired, and for a restart wait at most. By then,
@@ -20,6 +21,8 @@ if not is_lock(holder, left, restart_wait) then
   return 1
 elseif holder ~= expected then
   return 0
+elseif ARGV[4] == '1' and left > restart_wait then
+  return redis.error_reply('LONGKEY unchanged')
 end
 
 -- One more millisecond, because Redis cuts the time that is left to whole milliseconds.

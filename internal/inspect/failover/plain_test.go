@@ -84,7 +84,7 @@ func TestPlainFailoverIsFree(t *testing.T) {
 // The flag does not harm Fenced clients of the same group: they skip the restart wait only if that is safe. The
 // command fails if a grant is lost, because nothing protects Plain clients from that.
 func TestPlainFailoverBesideFencedClients(t *testing.T) {
-	w := newWorld(t, redlock.Config{})
+	w := newWorld(t, redlock.Config{Replicas: redlock.IgnoreReplicas})
 	c := w.cast()
 	_, err := w.runPlain(func(Step) {})
 	testutil.Must(t, err)

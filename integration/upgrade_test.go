@@ -2,21 +2,13 @@ package main
 
 import (
 	"cmp"
-	"context"
-	"crypto/tls"
-	"crypto/x509"
-	"errors"
 	"fmt"
 	"os"
-	"strings"
 	"testing"
 	"time"
 
-	"github.com/redis/go-redis/v9"
-
 	"github.com/quorumlock/quorumlock/internal/testutil"
 	"github.com/quorumlock/quorumlock/redlock"
-	"github.com/quorumlock/quorumlock/redlock/fencing"
 )
 
 // This file follows the changelog's upgrade steps, while a client of the last release holds a lock.
@@ -77,6 +69,11 @@ var upgradeSteps = map[string]upgradeStep{
 			u.exportAddresses("rediss://"+u.machines[3].addr()+"?tls_ca=ca.crt", "redis://"+u.machines[2].addr())
 		},
 	},
+	"a parameter is removed": {
+		says: "`?db=2;protocol=2`", refusal: "has a parameter that cannot be parsed",
+		before: func(u *upgrade) { u.exportURLs("redis://ADDR?db=2;protocol=2") },
+		follow: func(u *upgrade) { u.exportURLs("redis://ADDR") },
+	},
 	"an empty flag is omitted": {
 		says: `${CA:+--tls-ca "$CA"}`, refusal: "--tls-ca is empty",
 		before: func(u *upgrade) { u.flags = `--tls-ca "$CA"` },
@@ -113,7 +110,7 @@ func TestUpgradeSteps(t *testing.T) {
 				step.before(u)
 			}
 			u.exits(0, command)
-			release := u.holdEarlier()
+			release := u.hold(u.earlier, "held")
 
 			u.program = u.current
 			if step.refusal != "" {
@@ -132,53 +129,31 @@ func TestUpgradeSteps(t *testing.T) {
 	}
 }
 
-// A program that has taken the library's steps shares keys, jobs and tickets with the last release.
-func TestUpgradeStepsOfAProgram(t *testing.T) {
+// Holders of both releases follow a change to a node that they list in advance, with its own credentials.
+func TestUpgradeBeforeANodeJoins(t *testing.T) {
 	u := startUpgrade(t, lastRelease(t))
 	t.Parallel()
-	ctx := t.Context()
-	release := u.holdEarlier()
+	u.wantOutput(read(t, "../CHANGELOG.md"), "give its address its own credentials")
+	joining := u.machines[1]
+	startEmpty(joining)
+	joining.must("ACL", "SETUSER", "joiner", "on", ">secret", "+@all", "~*", "&*")
+	joining.must("ACL", "SETUSER", "admin", "off") // The first address's credentials don't work here.
+	url := "redis://joiner:secret@" + joining.addr()
+	u.exportAddresses(u.nodes[0].addr(), url)
 
-	// Config.TLS needs the node's TLS port.
-	secured := u.machines[3]
-	u.addTLSPort(u.nodes[0], secured)
-	cfg := usual
-	cfg.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
-	cfg.TLS.RootCAs.AppendCertsFromPEM([]byte(read(t, u.path("ca.crt"))))
-	if _, err := redlock.Dial([]string{u.url(u.nodes[0])}, cfg); err == nil {
-		t.Error("Dial accepts Config.TLS with a redis:// address")
+	releaseOld := u.hold(u.earlier, "old")
+	releaseNew := u.hold(u.current, "new")
+	u.exits(0, "redlock nodes set "+joining.addr())
+	crash(u.nodes[0])
+	time.Sleep(u.maxTTL) // A holder that had stayed with the old node would lose its lease.
+
+	u.exportAddresses(url)
+	for _, u.program = range []string{u.earlier, u.current} {
+		u.exits(75, "redlock run --no-wait orders/old -- true")
+		u.exits(75, "redlock run --no-wait orders/new -- true")
 	}
-	l := dial(t, []string{"locks:PASSWORD@" + secured.addr()}, cfg)
-	testutil.Must(t, l.Init(ctx))
-	if _, err := l.TryLock(ctx, "orders/held"); !errors.Is(err, redlock.ErrHeld) {
-		t.Errorf("TryLock of the old client's key = %v, want ErrHeld", err)
-	}
-
-	// A duration needs its unit.
-	testutil.Must(t, l.Once(ctx, "orders/job", 600*time.Second, func(context.Context) error { return nil }))
-	u.exits(75, "redlock run --at-least 10m orders/job -- true")
-
-	ticket := strings.TrimSpace(u.exits(0, "redlock lock --for 1h orders/ticket 2>/dev/null"))
-	if _, err := l.UnlockTicket(ctx, ticket); err != nil {
-		t.Errorf("UnlockTicket of the old client's ticket = %v, want nil", err)
-	}
-
-	// The user of the data may use a script's additional key.
-	u.wantOutput(read(t, "../CHANGELOG.md"), "`~{account/7}:fence*`")
-	u.nodes[0].must("ACL", "SETUSER", "data", "on", ">secret", "+@all", "~account/7", "~{account/7}:fence*")
-	data := redis.NewClient(&redis.Options{Addr: u.nodes[0].addr(), Username: "data", Password: "secret"})
-	defer data.Close()
-	deposit := fencing.NewScript("return redis.call('INCRBY', KEYS[1], 100)")
-	testutil.Must(t, deposit.Run(ctx, data, 1, []string{"account/7"}).Err())
-
-	// Close comes after the function, and frees the key for the old client.
-	release()
-	testutil.Must(t, l.Do(ctx, "orders/held", func(context.Context, *redlock.Lease) error {
-		u.exits(75, "redlock run --no-wait orders/held -- true")
-		return nil
-	}))
-	testutil.Must(t, l.Close())
-	u.exits(0, "redlock run --no-wait orders/held -- true")
+	releaseOld()
+	releaseNew()
 }
 
 // startUpgrade sets up one node with the last release, which is then the shell's redlock.
@@ -191,21 +166,23 @@ func startUpgrade(t *testing.T, earlier string) *upgrade {
 	return u
 }
 
-// holdEarlier makes the last release hold orders/held. The function that it returns checks that the lease has lasted.
-func (u *upgrade) holdEarlier() (release func()) {
-	holder := u.shell(u.t.Context(), `redlock run --wait 1m orders/held -c 'touch held; until [ -e done ]; do sleep 0.1; done'`)
+// hold makes a redlock binary hold orders/NAME. The function that it returns checks that the lease has lasted.
+func (u *upgrade) hold(program, name string) (release func()) {
+	u.program = program
+	command := `redlock run --wait 1m orders/NAME -c 'touch NAME; while [ -e NAME ]; do sleep 0.1; done'`
+	holder := u.shell(u.t.Context(), command, "NAME", name)
 	var output testutil.Buffer
 	holder.Stderr = &output
 	testutil.Must(u.t, holder.Start())
-	u.await("the old client's lock", func() error {
-		_, err := os.Stat(u.path("held"))
+	u.await("the lock on orders/"+name, func() error {
+		_, err := os.Stat(u.path(name))
 		return err
 	})
 
 	return func() {
-		write(u.t, u.path("done"), "")
+		testutil.Must(u.t, os.Remove(u.path(name)))
 		if err := holder.Wait(); err != nil {
-			u.t.Errorf("the old client has failed: %v: %s", err, &output)
+			u.t.Errorf("the holder of orders/%s has failed: %v: %s", name, err, &output)
 		}
 	}
 }

@@ -69,6 +69,11 @@ var upgradeSteps = map[string]upgradeStep{
 			u.exportAddresses("rediss://"+u.machines[3].addr()+"?tls_ca=ca.crt", "redis://"+u.machines[2].addr())
 		},
 	},
+	"a stray comma is removed": {
+		says: "`A,,C`", refusal: "has an empty address",
+		before: func(u *upgrade) { u.exportAddresses("", u.nodes[0].addr()) },
+		follow: func(u *upgrade) { u.exportAddresses(u.nodes[0].addr()) },
+	},
 	"a parameter is removed": {
 		says: "`?db=2;protocol=2`", refusal: "has a parameter that cannot be parsed",
 		before: func(u *upgrade) { u.exportURLs("redis://ADDR?db=2;protocol=2") },

@@ -15,6 +15,7 @@ import (
 
 func init() {
 	supervision.Enable = func(locker any, policy protocol.RenewPolicy) { locker.(*Locker).params.Policy = policy }
+	supervision.MarkCandidate = func(locker any) { locker.(*Locker).lockOptions.campaigns = true }
 	supervision.ExtendErr = func(lease any) error { return lease.(*Lease).attempt.extendErr() }
 	supervision.TimeToStop = func(lease any, wait time.Duration) time.Duration { return lease.(*Lease).attempt.timeToStop(wait) }
 	supervision.CloseWithin = func(locker any, limit time.Duration) error { return locker.(*Locker).closeWithin(limit) }

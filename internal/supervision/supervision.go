@@ -1,6 +1,7 @@
 // Package supervision gives redlock run and redlock spread access to internals of package redlock.
 // These commands supervise processes that must be terminated before a lease expires, so they need
 // earlier renewals, and earlier notice of problems, than a program that only watches a context.
+// gocronlock's Elector, which supervises a scheduler's jobs, uses [MarkCandidate].
 //
 // Package redlock sets the functions during initialization. Their parameters have type any to avoid
 // an import cycle.
@@ -17,6 +18,11 @@ var (
 	// Spreaders from logging the results of List and Serve, which a supervisor reports in its own
 	// terms. Enable must be called before the locker is used.
 	Enable func(locker any, policy protocol.RenewPolicy)
+
+	// MarkCandidate makes a *redlock.Locker log a wait in Lock as it does one in Elect, which Plain mode
+	// lacks. It must be called before the locker is used. gocronlock is a separate module, and may be
+	// linked with a later library, so don't change this function.
+	MarkCandidate func(locker any)
 
 	// ExtendErr returns the reason that a *redlock.Lease is not being renewed: the nodes that have not
 	// replied to the current renewal within NodeTimeout, or else the error from the last renewal. It

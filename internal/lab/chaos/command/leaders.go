@@ -23,19 +23,6 @@ func (t *Tested) isLeader(k KeyKind) bool {
 	return k.uses.Any(tap.Spread) || k.uses.Any(tap.Writer) && k.Longest >= shortestTerm && !k.isWork
 }
 
-// leadsThroughout reports whether a kind is that of a leader with one term for most of the baseline.
-func (t *Tested) leadsThroughout(k KeyKind) bool {
-	if t.baseline == nil {
-		return false
-	}
-
-	var locking time.Duration
-	for _, other := range t.baseline.Keys {
-		locking = max(locking, other.last-t.baseline.FirstLock)
-	}
-	return t.isLeader(k) && t.inBaseline(k.Pattern).Longest > locking*2/3
-}
-
 // withoutLeaders removes the holds that only seem unusually long because faults cut a leader's earlier terms short.
 func (t *Tested) withoutLeaders(holds []Forgotten) []Forgotten {
 	return slices.DeleteFunc(holds, func(f Forgotten) bool {

@@ -75,6 +75,10 @@ func (g *guard) dueTo(p descendant) syscall.Signal {
 		return s
 	}
 
+	if isReload(s) && swallowsReloads(p.parent) { // The parent would wait for this process forever.
+		return s
+	}
+
 	// timeout(1) leaves the group without its parent's knowledge, and a shell runs no trap until it has exited.
 	if p.name == "timeout" {
 		if group, _ := unix.Getpgid(p.parent); group == unix.Getpgrp() {

@@ -36,15 +36,56 @@ func TestOneRedis(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newSite(t)
-			s.conf = "user admin on >ADMIN-PASSWORD ~* &* +@all\n" // only for the test's own commands
-			s.exports = []string{"REDLOCK_USER=", "REDLOCK_PASSWORD_FILE="}
-			s.nodes = s.machines[:1]
-			startEmpty(s.nodes...)
+			s := newOneRedis(t)
 			prepare(s)
 			s.restartUnderLoad()
 		})
 	}
+}
+
+// With the page's advice for a server whose settings cannot be changed, the first request succeeds at once,
+// and a request after a restart waits without failing.
+func TestOneRedisThatIsNotDurable(t *testing.T) {
+	t.Parallel()
+	s := newOneRedis(t)
+	_, advice, _ := strings.Cut(read(t, oneRedisPage), "\n## If you cannot change the settings\n")
+	for _, words := range []string{"omit `--durable`", "`REDLOCK_MAX_TTL=10s`", "`MaxWait` of 20 s"} {
+		s.wantOutput(advice, words)
+	}
+
+	s.setMaxTTL(10 * time.Second)
+	s.follow(startWithOne,
+		skipped,
+		typed,
+		func(st *step) { s.wantOutput(st.run(" --durable", ""), "problems: 0") },
+		skipped, // oneRedisLocker performs this step
+	)
+	locker := s.oneRedisLocker(slog.New(slog.DiscardHandler)).WithMaxWait(20 * time.Second)
+	lease, err := locker.TryLock(t.Context(), "orders/42")
+	if err != nil {
+		t.Fatalf("TryLock after the steps = %v, want a lease", err)
+	}
+	unlock(t, lease)
+
+	crash(s.nodes...)
+	boot(s.nodes...)
+	_, err = locker.TryLock(t.Context(), "orders/42")
+	wantErr(t, err, redlock.ErrNoQuorum, "restarted")
+	if lease, err = locker.Lock(t.Context(), "orders/42"); err != nil {
+		t.Fatalf("Lock after a restart = %v, want a lease", err)
+	}
+	unlock(t, lease)
+}
+
+// newOneRedis returns a site with one running server that has Redis's default settings.
+func newOneRedis(t *testing.T) *site {
+	t.Helper()
+	s := newSite(t)
+	s.conf = "user admin on >ADMIN-PASSWORD ~* &* +@all\n" // only for the test's own commands
+	s.exports = []string{"REDLOCK_USER=", "REDLOCK_PASSWORD_FILE="}
+	s.nodes = s.machines[:1]
+	startEmpty(s.nodes...)
+	return s
 }
 
 // prepareOne follows the page's steps, with init in place of redlock init. It returns that step's output.

@@ -16,25 +16,28 @@ import (
 // signal only once its parent and the command have exited. SIGKILL goes to all processes at once.
 
 // survey returns the command's processes. The caller must hold mu.
-func (g *guard) survey() (all []descendant) {
-	g.family.walk(g.roots(), func(p descendant) { all = append(all, p) })
-	return all
-}
+func (g *guard) survey() []descendant { return g.family.list(os.Getpid()) }
 
 // roots returns this process's children, except for daemons and the --stop command. The caller must hold mu.
 func (g *guard) roots() []descendant { return g.family.roots(os.Getpid()) }
 
 // claim records that the given processes are the command's even if their parents exit, and that the
-// strays among them are owed s. It also tells redlock, which may have to kill them. The caller must hold mu.
+// strays among them are owed s. The caller must hold mu.
 func (g *guard) claim(all []descendant, s syscall.Signal) {
 	own := unix.Getpgrp()
 	for _, p := range all {
-		if g.family.add(p.session) {
-			_ = g.answer(sessionFound, p.session)
-		}
+		g.claimSession(p.session)
 		if p.group != own {
 			g.owed[p.group] = s
 		}
+	}
+}
+
+// claimSession records that no process in a session is a daemon. It also tells redlock, which may have to
+// kill them. The caller must hold mu.
+func (g *guard) claimSession(session int) {
+	if g.family.add(session) {
+		_ = g.answer(sessionFound, session)
 	}
 }
 

@@ -39,20 +39,40 @@ func readChildren(pid int) (pids []int) {
 // searchForChildren reads the parent of every process on the machine.
 func searchForChildren(pid int) (pids []int) {
 	for _, other := range numbersIn("/proc") {
-		stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", other))
-		if parentIn(string(stat)) == pid {
+		if parentIn(statOf(other)) == pid {
 			pids = append(pids, other)
 		}
 	}
 	return pids
 }
 
-// parentIn returns the parent's PID from the contents of /proc/PID/stat, or 0 if there is none. They have
-// the form "PID (NAME) STATE PARENT ...", and the name may contain anything.
-func parentIn(stat string) (parent int) {
-	var state string
-	_, _ = fmt.Sscan(stat[strings.LastIndexByte(stat, ')')+1:], &state, &parent)
+// statOf returns the contents of /proc/PID/stat, which are empty if the process is gone.
+func statOf(pid int) string {
+	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	return string(stat)
+}
+
+// parentIn returns the parent's PID from the result of statOf, or 0 if there is none.
+func parentIn(stat string) int {
+	const parentField = 4
+	parent, _ := strconv.Atoi(fieldIn(stat, parentField))
 	return parent
+}
+
+// startOf returns the time at which a process started, or "" if it is gone.
+func startOf(pid int) string {
+	const startField = 22
+	return fieldIn(statOf(pid), startField)
+}
+
+// fieldIn returns a field from the result of statOf, or "" if there is none. That has the form
+// "PID (NAME) STATE PARENT ...", and the name may contain anything. The state is field 3.
+func fieldIn(stat string, number int) string {
+	fields := strings.Fields(stat[strings.LastIndexByte(stat, ')')+1:])
+	if number-3 >= len(fields) {
+		return ""
+	}
+	return fields[number-3]
 }
 
 // numbersIn returns the entries of a directory whose names are numbers.

@@ -46,7 +46,7 @@ func searchForChildren(pid int) (pids []int) {
 	return pids
 }
 
-// statOf returns the contents of /proc/PID/stat, which are empty if the process is gone.
+// statOf returns the contents of /proc/PID/stat, or "" if they cannot be read.
 func statOf(pid int) string {
 	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	return string(stat)
@@ -59,7 +59,7 @@ func parentIn(stat string) int {
 	return parent
 }
 
-// startOf returns the time at which a process started, or "" if it is gone.
+// startOf returns the time at which a process started, or "" if it is gone or cannot be inspected.
 func startOf(pid int) string {
 	const startField = 22
 	return fieldIn(statOf(pid), startField)

@@ -59,10 +59,11 @@ func parentIn(stat string) int {
 	return parent
 }
 
-// startOf returns the time at which a process started, or "" if it is gone or cannot be inspected.
-func startOf(pid int) string {
+// startOf returns the time at which a process started, or unknownStart if it is gone or cannot be inspected.
+func startOf(pid int) startTicks {
 	const startField = 22
-	return fieldIn(statOf(pid), startField)
+	ticks, _ := strconv.ParseInt(fieldIn(statOf(pid), startField), 10, 64)
+	return startTicks(ticks)
 }
 
 // fieldIn returns a field from the result of statOf, or "" if there is none. That has the form

@@ -36,8 +36,8 @@ func (g *guard) claim(all []descendant, s syscall.Signal) {
 // claimSession records that no process in a session is a daemon. It also tells redlock, which may have to
 // kill them. The caller must hold mu.
 func (g *guard) claimSession(session int) {
-	if g.family.add(session) {
-		_ = g.answer(sessionFound, session)
+	if leader := leaderStart(session); g.family.add(session, leader) {
+		_ = g.send(answer{Kind: sessionFound, Value: int64(session), Leader: leader})
 	}
 }
 

@@ -121,18 +121,10 @@ func (s *site) numbers(numbers ...int) (machines []*machine) {
 // setUp starts the first machines as nodes, and types the commands of docs/deploy, but skips the restart wait.
 func (s *site) setUp(count int) {
 	s.t.Helper()
-	s.setUpBy(count, initNew)
-}
-
-const initNew = "redlock init --new"
-
-// setUpBy is like setUp, with init in place of the manual's redlock init.
-func (s *site) setUpBy(count int, init string) {
-	s.t.Helper()
 	s.nodes = s.machines[:count]
 	startEmpty(s.nodes...)
 	s.exits(0, firstBlock(s.t, mastersPage, "sh"), fiveNodes, addresses(s.nodes),
-		"redlock init", init+" --max-ttl "+s.maxTTL.String()) // Short restart waits keep the tests quick.
+		"redlock init", "redlock init --new --max-ttl "+s.maxTTL.String()) // Short restart waits keep the tests quick.
 }
 
 // open sets up nodes, leaves a ticket and a finished job there, and starts the clients.

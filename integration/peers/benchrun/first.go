@@ -54,7 +54,7 @@ func (t Task) loadScripts(ctx context.Context) error {
 		return err
 	}
 	defer locker.Close()
-	if err := Retry(ctx, initNew(locker)); err != nil {
+	if err := Retry(ctx, locker.SkipRestartWait); err != nil {
 		return err
 	}
 	lease, err := locker.Lock(ctx, "orders/earlier")

@@ -28,7 +28,7 @@ func openOurs(mode redlock.Mode) func(context.Context, Task) (Lock, error) {
 			lease, err := locker.Lock(ctx, key)
 			return ourLease{lease}, err
 		}
-		return lock, Retry(ctx, initNew(locker))
+		return lock, Retry(ctx, locker.SkipRestartWait)
 	}
 }
 
@@ -118,12 +118,4 @@ type rueidisLease struct {
 func (l rueidisLease) Unlock(context.Context) error {
 	defer l.release()
 	return l.holding.Err()
-}
-
-// initNew returns the method that sets up new nodes without a restart wait. In the last release, that is Init.
-func initNew(l *redlock.Locker) func(context.Context) error {
-	if current, ok := any(l).(interface{ SkipRestartWait(context.Context) error }); ok {
-		return current.SkipRestartWait
-	}
-	return l.Init
 }

@@ -114,7 +114,7 @@ func (s *scene) playFleet(f fleet) {
 	for i := range count {
 		s.locker = s.newLocker(s.dialer)
 		if i == 0 {
-			s.must(initNew(s.locker)(s.t.Context()))
+			s.must(s.locker.SkipRestartWait(s.t.Context()))
 		}
 		if f.hasWaited && i > 0 {
 			s.waitBriefly(leases[0].Key())

@@ -51,7 +51,7 @@ var operations = []operation{
 		_, err := s.locker.Check(ctx)
 		return err
 	}},
-	{name: "Init", timings: onlyBefore, setsUp: true, run: func(ctx context.Context, s *scene) error { return initNew(s.locker)(ctx) }},
+	{name: "Init", timings: onlyBefore, setsUp: true, run: func(ctx context.Context, s *scene) error { return s.locker.SkipRestartWait(ctx) }},
 }
 
 // hold works under the lease that a locking call has returned, and unlocks it.

@@ -147,7 +147,7 @@ func (s *scene) start() {
 			return
 		}
 		s.other = s.newLocker(s.healthyDialer)
-		s.must(initNew(s.other)(ctx))
+		s.must(s.other.SkipRestartWait(ctx))
 	}
 
 	began := time.Now()
@@ -320,12 +320,4 @@ func sleep(ctx context.Context, d time.Duration) {
 	case <-time.After(d):
 	case <-ctx.Done():
 	}
-}
-
-// initNew returns the method that sets up new nodes without a restart wait. In the last release, that is Init.
-func initNew(l *redlock.Locker) func(context.Context) error {
-	if current, ok := any(l).(interface{ SkipRestartWait(context.Context) error }); ok {
-		return current.SkipRestartWait
-	}
-	return l.Init
 }

@@ -23,7 +23,7 @@ func turnCells() (all []cell) {
 func (s *scene) playTurns() {
 	s.startServers()
 	s.other = s.newLocker(s.healthyDialer)
-	s.must(initNew(s.other)(s.t.Context()))
+	s.must(s.other.SkipRestartWait(s.t.Context()))
 	s.client = newPort(s.other, s.setup)
 	if s.timing == beforeCall {
 		s.beginEvent()

@@ -35,7 +35,6 @@ type concurrencyLimiter struct {
 	inUse    int                    // guarded by mu; number of permits in use
 	waiting  list.List              // guarded by mu; FIFO queue of *permitWaiter
 	outage   *failure               // guarded by mu; nil while a majority is granting locks
-	outageAt time.Duration          // guarded by mu; monotonic time at which the last outage was detected
 }
 
 // permitWaiter is a call that is waiting for a permit.
@@ -80,12 +79,8 @@ func (l *concurrencyLimiter) setLimitLocked() {
 	}
 	l.limit = l.majorityLimitLocked()
 
-	wasOutage := l.outage != nil
 	l.outage = nil
 	if l.limit == 0 {
-		if !wasOutage {
-			l.outageAt = clock.Now().Mono()
-		}
 		l.reportOutageLocked()
 	}
 
@@ -198,14 +193,6 @@ func (l *concurrencyLimiter) reason(index int) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.reasons[index]
-}
-
-// hasOutageSince reports whether no majority is granting locks, and this was detected by the monotonic
-// time at.
-func (l *concurrencyLimiter) hasOutageSince(at time.Duration) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.outage != nil && l.outageAt <= at
 }
 
 // whyBlocked returns the reason that calls cannot get a permit right now, or nil if none is blocked.

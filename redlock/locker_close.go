@@ -131,12 +131,12 @@ func (l *Locker) awaitWork(working []*attempt, canceled clock.Instant) {
 	}
 }
 
-// timeForWork reports whether Close has left the attempt's keys to a function that is still running. That function
-// gets a fifth of the TTL to return.
+// timeForWork reports whether the attempt's keys are left to a function that has yet to release them. Close gives that
+// function a fifth of the TTL to return.
 func (a *attempt) timeForWork() (limit time.Duration, isWorking bool) {
 	a.mu.Lock()
 	defer a.unlockMu()
-	return a.params().TTL / 5, a.ending.kind == leaveToWork && a.isWorking()
+	return a.params().TTL / 5, a.ending.kind == leaveToWork
 }
 
 // awaitDetaches waits until the ends of finished jobs have reached a majority, or ctx is done. A node

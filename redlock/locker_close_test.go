@@ -85,6 +85,32 @@ func TestCloseWaitsForWork(t *testing.T) {
 	}
 }
 
+// Close also waits for a function that is stopping because its lease was lost, so that its key is released.
+func TestCloseAfterALoss(t *testing.T) {
+	inEachSetup(t, bothModes(3), func(t *testing.T, setup lockSetup) {
+		nodes := redlocktest.Start(t, setup.nodes)
+		setup.cfg.MaxHold, setup.cfg.Logger = time.Second, silent
+		l := nodes.Locker(setup.cfg)
+
+		var work sync.WaitGroup
+		defer work.Wait()
+		work.Go(func() {
+			_ = l.Do(t.Context(), "k", func(ctx context.Context, _ *redlock.Lease) error {
+				<-ctx.Done()
+				time.Sleep(time.Second)
+				return nil
+			})
+		})
+		time.Sleep(1500 * time.Millisecond)
+
+		testutil.Must(t, l.Close())
+		synctest.Wait()
+		if owners := nodes.Owners("k"); len(owners) > 0 {
+			t.Errorf("after Close, the key has the owners %v, want none", owners)
+		}
+	})
+}
+
 // A function never starts under a key that Close has released between the lock and the call.
 func TestCloseJustBeforeWork(t *testing.T) {
 	for _, name := range []string{"Do", "RDo", "Elect"} {

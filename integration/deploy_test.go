@@ -178,6 +178,28 @@ func TestModulesSurviveARewrite(t *testing.T) {
 	}
 }
 
+// The manual's boot script starts a service that can lock, both on new nodes and while two of five are out.
+func TestBootScript(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.setMaxTTL(shortTTL)
+	s.nodes = s.machines[:5]
+	_, section, _ := strings.Cut(read(t, mastersPage), "\n## The first start\n")
+	start := func(want int) string {
+		return s.exits(want, blocks(section, "sh")[0], "exec /usr/local/bin/orders", "redlock run --no-wait orders/42 -- true")
+	}
+
+	startEmpty(s.nodes[:4]...)
+	start(1)
+	startEmpty(s.nodes[4])
+	start(0)
+
+	crash(s.nodes[:2]...)
+	startEmpty(s.nodes[1])
+	s.wantOutput(start(0), "refused")
+	s.exits(1, "redlock doctor")
+}
+
 // Servers that are in use grant a lock once the manual's command has returned, and keep another library's.
 func TestServersInUse(t *testing.T) {
 	t.Parallel()

@@ -136,7 +136,7 @@ func TestMakeTestReportsASkip(t *testing.T) {
 func TestMakeUpWaitsForItsPorts(t *testing.T) {
 	t.Parallel()
 	const script = `case "$*" in
-*--plain) [ -e "$0.late" ] && touch "$0.open" || { touch "$0.late"; exit 1; } ;;
+*--plain*) [ -e "$0.late" ] && touch "$0.open" || { touch "$0.late"; exit 1; } ;;
 *--durable*) [ -e "$0.open" ] ;;
 esac`
 	fake := filepath.Join(t.TempDir(), "go")

@@ -36,8 +36,7 @@ func openTo(t *testing.T, s schema.Settings, to ...*redis.Options) *members.Grou
 
 // initialize calls Init and returns its errors.
 func initialize(t *testing.T, g *members.Group, setup members.Setup) []error {
-	_, errs := g.Init(t.Context(), setup)
-	return errs
+	return g.Init(t.Context(), setup).Errs
 }
 
 // Init lets nodes grant locks immediately only if none of them can have lost a lock that is still held.

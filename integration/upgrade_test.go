@@ -29,6 +29,12 @@ type upgradeStep struct {
 
 var upgradeSteps = map[string]upgradeStep{
 	"nothing applies": {follow: func(*upgrade) {}},
+	"an empty TLS variable": {
+		says:    "set `REDLOCK_TLS=0`",
+		before:  func(u *upgrade) { u.exports = append(u.exports, "REDLOCK_TLS_CA=") },
+		refusal: "REDLOCK_TLS_CA is empty",
+		follow:  func(u *upgrade) { u.exports = append(u.exports, "REDLOCK_TLS=0") },
+	},
 }
 
 // Each step ends its refusal, works with both releases, and costs the old client neither its lease nor its key.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/process"
 	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
@@ -162,7 +163,7 @@ func (s *search) awaitsBlocking(pid int) bool {
 	if s.awaitingSince.IsZero() {
 		s.awaitingSince = time.Now()
 	}
-	return time.Since(s.awaitingSince) < blockingPatience && isRunnable(pid)
+	return time.Since(s.awaitingSince) < blockingPatience && process.IsRunnable(pid)
 }
 
 // catch stops a process, and reports whether that happened during its hold. If not, it resumes it.
@@ -207,11 +208,11 @@ func (c *run) await(ctx context.Context, d time.Duration) {
 // Without /proc it reports false, because the lookup would delay the fault.
 func (c *run) isSupervised(client *tap.Client) bool {
 	connections := c.tap.Connections(client)
-	if !hasProcFS || len(connections) == 0 {
+	if !process.HasProcFS || len(connections) == 0 {
 		return false
 	}
-	pid := connectedBy(connections[0], descendants(c.supervisor.Cmd.Process.Pid))
-	return terminatesWork(argumentsOf(pid))
+	pid := connectedBy(connections[0], c.supervisor.Cmd.Process.Pid)
+	return terminatesWork(process.Args(pid))
 }
 
 // terminatesWork reports whether a command line is that of redlock run or redlock spread, without --on-lost warn.
@@ -240,9 +241,8 @@ func (c *run) processOf(client *tap.Client) *os.Process {
 	}
 
 	root := c.supervisor.Cmd.Process.Pid
-	candidates := descendants(root)
 	for _, conn := range connections {
-		if pid := connectedBy(conn, candidates); pid != 0 {
+		if pid := connectedBy(conn, root); pid != 0 {
 			c.processes[client] = openDescendant(root, pid)
 			return c.processes[client]
 		}

@@ -9,9 +9,6 @@ import (
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
 )
 
-// adoptOrphans makes this process the parent of orphaned descendants, such as daemons.
-func adoptOrphans() { _ = unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) }
-
 // supervised gives a command its own session, and kills it if its supervisor is killed.
 func supervised() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}

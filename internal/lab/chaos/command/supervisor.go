@@ -10,6 +10,7 @@ import (
 
 	"github.com/quorumlock/quorumlock/internal/lab/chaos"
 	"github.com/quorumlock/quorumlock/internal/lab/testbed"
+	"github.com/quorumlock/quorumlock/internal/process"
 )
 
 // This file contains the supervisor, a [chaos.Helper] that runs the user's command and kills everything
@@ -39,7 +40,7 @@ type exit struct {
 // supervise is the supervisor. It sends the command's process ID (0 if it did not start) and then an
 // exit. It forwards the signals that it receives through pipe to the command's process group.
 func supervise(pipe *testbed.Pipe, args, env []string) error {
-	adoptOrphans()
+	process.AdoptOrphans()
 	syscall.CloseOnExec(3)
 	syscall.CloseOnExec(4)
 
@@ -84,7 +85,6 @@ func reapUntil(pid int) (status syscall.WaitStatus) {
 // killDescendants kills and reaps all descendants of this process. It gives up after 5 s, because
 // some may belong to another user.
 func killDescendants() {
-	self := os.Getpid()
 	for deadline := time.Now().Add(5 * time.Second); time.Now().Before(deadline); {
 		reaped, err := syscall.Wait4(-1, nil, syscall.WNOHANG, nil)
 		if err == syscall.ECHILD {
@@ -96,8 +96,8 @@ func killDescendants() {
 
 		// Only children are killed, since their IDs cannot be reused before they are reaped. Their
 		// own children are then adopted.
-		for _, child := range processTable()[self] {
-			_ = syscall.Kill(child.pid, syscall.SIGKILL)
+		for _, child := range process.Children(os.Getpid()) {
+			_ = syscall.Kill(child, syscall.SIGKILL)
 		}
 		time.Sleep(5 * time.Millisecond)
 	}

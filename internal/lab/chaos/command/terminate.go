@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/process"
 	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
@@ -24,28 +25,27 @@ func (c *run) terminate(alive context.Context, command int) (unhandled bool) {
 	defer func() { <-alive.Done() }()
 
 	root := c.supervisor.Cmd.Process.Pid
-	table := processTable()
-	services := servicesBelow(table, root)
-	if len(services) == 0 || slices.ContainsFunc(services, func(p process) bool { return p.pid == command }) {
+	services := servicesBelow(root)
+	if len(services) == 0 || includes(services, command) {
 		_ = c.supervisor.Send(syscall.SIGTERM) // to the process group; the command may have just exited
 		return false
 	}
 
 	// While a wrapper is stopped, its children remain as zombies, whose exit status can be read.
 	for _, service := range services {
-		if wrapper := openDescendant(root, service.parent); wrapper != nil && hasProcFS {
+		if wrapper := openDescendant(root, service.Parent); wrapper != nil && process.HasProcFS {
 			_ = wrapper.Signal(syscall.SIGSTOP)
 			defer wrapper.Signal(syscall.SIGCONT)
-			awaitState(alive, service.parent, "TZ")
+			awaitState(alive, service.Parent, "TZ")
 		}
 	}
 
-	for _, p := range openServices(table, root, command, services) {
+	for _, p := range openServices(root, command, services) {
 		_ = p.Signal(syscall.SIGTERM)
 	}
 
 	for _, service := range services {
-		if hasProcFS && killedByTERM(awaitState(alive, service.pid, "Z").status) {
+		if process.HasProcFS && killedByTERM(awaitState(alive, service.PID, "Z").Status) {
 			unhandled = true
 		}
 	}
@@ -53,13 +53,13 @@ func (c *run) terminate(alive context.Context, command int) (unhandled bool) {
 }
 
 // openServices opens the services, and those of their descendants that are in the given process group.
-func openServices(table processes, root, group int, services []process) (handles []*os.Process) {
+func openServices(root, group int, services []process.Info) (handles []*os.Process) {
 	for _, service := range services {
-		for _, p := range append(table.below(service.pid), service) {
-			if p != service && p.group != group {
+		for _, p := range append(process.Descendants(service.PID), service) {
+			if p != service && p.Group != group {
 				continue
 			}
-			if handle := openDescendant(root, p.pid); handle != nil {
+			if handle := openDescendant(root, p.PID); handle != nil {
 				handles = append(handles, handle)
 			}
 		}
@@ -68,22 +68,23 @@ func openServices(table processes, root, group int, services []process) (handles
 }
 
 // servicesBelow returns the topmost descendants of a process that handle SIGTERM and are not wrappers.
-func servicesBelow(table processes, pid int) (services []process) {
-	for _, p := range table.below(pid) {
-		isService := p.handlesTERM && !slices.Contains([]string{"go", "make", "gmake"}, p.name)
-		covered := slices.ContainsFunc(services, func(s process) bool { return slices.Contains(table.below(s.pid), p) })
-		if isService && !covered {
+func servicesBelow(pid int) (services []process.Info) {
+	covered := map[int]bool{} // by PID, the services and their descendants
+	for _, p := range process.Descendants(pid) {
+		isService := p.Caught.Has(syscall.SIGTERM) && !slices.Contains([]string{"go", "make", "gmake"}, p.Name)
+		if isService && !covered[p.Parent] {
 			services = append(services, p)
 		}
+		covered[p.PID] = isService || covered[p.Parent]
 	}
 	return services
 }
 
 // awaitState polls a process until it is in one of the states, it is gone, or ctx is done.
-func awaitState(ctx context.Context, pid int, states string) process {
+func awaitState(ctx context.Context, pid int, states string) process.Info {
 	for {
-		p, exists := readProcess(pid)
-		if !exists || slices.Contains([]byte(states), p.state) || !timing.Sleep(ctx, 5*time.Millisecond) {
+		p := process.Read(pid)
+		if p.PID == 0 || slices.Contains([]byte(states), p.State) || !timing.Sleep(ctx, 5*time.Millisecond) {
 			return p
 		}
 	}

@@ -24,9 +24,10 @@ func (t *Tested) isLeader(k KeyKind) bool {
 }
 
 // withoutLeaders removes the holds that only seem unusually long because faults cut a leader's earlier terms short.
+// Keys that pile up look like a leader's too, but have no usual length.
 func (t *Tested) withoutLeaders(holds []Forgotten) []Forgotten {
 	return slices.DeleteFunc(holds, func(f Forgotten) bool {
-		return slices.ContainsFunc(t.Keys, func(k KeyKind) bool { return k.Pattern == f.Kind && t.isLeader(k) })
+		return f.Usual > 0 && slices.ContainsFunc(t.Keys, func(k KeyKind) bool { return k.Pattern == f.Kind && t.isLeader(k) })
 	})
 }
 

@@ -35,7 +35,7 @@ func TestLeaders(t *testing.T) {
 		k.Longest = 3 * s
 		k.isWork = line.workKinds(c.holds, moment(0))["k"]
 		result := Tested{Keys: []KeyKind{k}, baseline: &Tested{Keys: []KeyKind{{Pattern: "k", isWork: c.worksInBaseline}}}}
-		blamed := result.withoutLeaders([]Forgotten{{Kind: "k"}})
+		blamed := result.withoutLeaders([]Forgotten{{Kind: "k", Usual: ms}})
 		if got := result.isLeader(k); got != c.is || (len(blamed) == 0) != c.is {
 			t.Errorf("%s: got %v, and the forgotten holds %v", name, got, blamed)
 		}

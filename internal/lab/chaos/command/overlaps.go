@@ -14,7 +14,7 @@ import (
 
 // staleGap explains why there were too few stale holders. It returns "" if there were enough.
 func (e *evidence) staleGap() string {
-	const compete = "Run at least two instances, each with its own Locker, that want the same key at the same time."
+	const compete = "Run at least two instances, each with its own Locker, that want the same key at the same time. " + noRivalBugs
 	kinds := e.kindsWhere(func(k KeyKind) bool { return k.Selected && k.canBeStale() })
 	switch {
 	case e.Mode != Fenced:

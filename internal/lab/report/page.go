@@ -6,6 +6,7 @@ import (
 	_ "embed"
 	"html/template"
 	"io"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -88,6 +89,14 @@ func (t *Table) LinkAt(row, column int) string {
 // IsText reports whether column i is text.
 func (t *Table) IsText(i int) bool { return i == 0 || (t.Tail && i == len(t.Head)-1) }
 
+// flagPattern matches a flag, along with a value that contains hyphens. The lengths fit a narrow screen.
+var flagPattern = regexp.MustCompile(`\B--?[a-zA-Z][\w-]{0,20}( [a-z]{1,10}-[a-z]{1,10}\b)?`)
+
+// prose escapes text, and keeps a browser from breaking its flags at their hyphens.
+func prose(text string) template.HTML {
+	return template.HTML(flagPattern.ReplaceAllString(template.HTMLEscapeString(text), "<code>$0</code>"))
+}
+
 var (
 	//go:embed page.html
 	pageSource string
@@ -98,6 +107,7 @@ var (
 		"upper":  strings.NewReplacer("pass", "PASS", "fail", "FAIL", "unknown", "INCONCLUSIVE").Replace,
 		"time":   logTime,
 		"folds":  folds,
+		"prose":  prose,
 		"style":  func() template.CSS { return template.CSS(pageStyle) },
 		"wide":   func(p Plot) *drawing { return p.draw(wide) },
 		"narrow": func(p Plot) *drawing { return p.draw(narrow) },

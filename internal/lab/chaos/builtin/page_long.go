@@ -30,7 +30,7 @@ func longBlocks(r *chaos.Report) (blocks []report.Block) {
 		minute := r.MinuteAround(first.Earliest.At)
 		detail := r.Detail(minute, slices.Concat(nodes, holders(r, minute)))
 		detail.Heading = "The minute around the first violation"
-		detail.Text = "A red line marks each second with a violation. A key's bars last as long as its clients considered their leases valid."
+		detail.Text = "A red line marks each second with a violation. A key's bars last as long as its clients considered their leases valid." + uncontendedNote(r)
 		blocks = append(blocks, detail)
 	}
 

@@ -3,13 +3,13 @@ package memory
 import (
 	"context"
 	"errors"
-	"io"
 	"net"
-	"sync"
+
+	"github.com/quorumlock/quorumlock/internal/relay"
 )
 
 // Dialer is the type of redis.Options.Dialer.
-type Dialer = func(ctx context.Context, network, addr string) (net.Conn, error)
+type Dialer = relay.Dialer
 
 // Through returns a Dialer that connects with dialServer and applies the link's faults and delays to
 // the connection.
@@ -23,7 +23,7 @@ func (l *Link) Through(dialServer Dialer) Dialer {
 		if err != nil {
 			return nil, errors.Join(err, server.Close())
 		}
-		go join(far, server) // until either end is closed
+		go relay.Join(context.Background(), far, server, relay.Copy) // until either end is closed
 		return near, nil
 	}
 }
@@ -32,33 +32,5 @@ func (l *Link) Through(dialServer Dialer) Dialer {
 // the link's faults and delays. It returns the listener's error after the listener and all
 // connections have been closed.
 func (l *Link) Relay(listener net.Listener, dial Dialer, addr string) error {
-	var all sync.WaitGroup
-	defer all.Wait()
-	for {
-		client, err := listener.Accept()
-		if err != nil {
-			return err
-		}
-		all.Go(func() {
-			server, err := l.Through(dial)(context.Background(), "tcp", addr)
-			if err != nil {
-				_ = client.Close()
-				return
-			}
-			join(client, server)
-		})
-	}
-}
-
-// join copies data between two connections in both directions. When either one is closed, it closes
-// the other.
-func join(one, other net.Conn) {
-	var all sync.WaitGroup
-	for _, way := range [][2]net.Conn{{one, other}, {other, one}} {
-		all.Go(func() {
-			_, _ = io.Copy(way[0], way[1])
-			_ = way[0].Close()
-		})
-	}
-	all.Wait()
+	return relay.Serve(context.Background(), listener, l.Through(dial), addr, relay.Copy)
 }

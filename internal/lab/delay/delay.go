@@ -14,6 +14,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/relay"
 )
 
 // Proxy is a TCP proxy that delays all bytes equally in both directions. It does not delay opening
@@ -60,11 +62,12 @@ func StartUncalibrated(server string, roundTrip time.Duration) (*Proxy, error) {
 	}
 
 	ctx, cancel := context.WithCancel(context.Background())
-	context.AfterFunc(ctx, func() { _ = listener.Close() })
 	p := &Proxy{addr: listener.Addr().String(), inFlight: make(chan packet, 4096), cancel: cancel}
 	p.oneWay.Store(int64(roundTrip / 2))
 	p.running.Go(func() { p.deliver(ctx) })
-	p.running.Go(func() { p.accept(ctx, listener, server) })
+	p.running.Go(func() {
+		_ = relay.Serve(ctx, listener, new(net.Dialer).DialContext, server, func(f relay.Flow) { p.carry(ctx, f) })
+	})
 	return p, nil
 }
 
@@ -110,48 +113,20 @@ func (p *Proxy) RoundTrip() (time.Duration, error) {
 	return times[pings/2], nil
 }
 
-// accept connects clients to the server until the listener is closed.
-func (p *Proxy) accept(ctx context.Context, listener net.Listener, addr string) {
-	for {
-		client, err := listener.Accept()
-		if err != nil {
-			return
-		}
-		server, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
-		if err != nil {
-			_ = client.Close()
-			continue
-		}
-		p.running.Go(func() { p.relay(ctx, client, server) })
-	}
-}
-
-// relay returns when both connections have been closed.
-func (p *Proxy) relay(ctx context.Context, client, server net.Conn) {
-	stop := context.AfterFunc(ctx, func() {
-		_ = client.Close()
-		_ = server.Close()
-	})
-	defer stop()
-
-	var replies sync.WaitGroup
-	replies.Go(func() { p.read(ctx, server, client, new(atomic.Int64)) })
-	p.read(ctx, client, server, &p.sent)
-	replies.Wait()
-}
-
-// read queues the data from one connection for delivery to the other, until the first is closed. It adds
-// the number of bytes to total.
-func (p *Proxy) read(ctx context.Context, from, to net.Conn, total *atomic.Int64) {
+// carry queues the data of a flow for delivery, until its source is closed.
+func (p *Proxy) carry(ctx context.Context, f relay.Flow) {
 	buffer := make([]byte, 1<<16)
 	for {
-		n, _ := from.Read(buffer) // n is 0 after an error
-		total.Add(int64(n))
+		n, _ := f.From.Read(buffer) // n is 0 after an error
+		if f.From == f.Client {
+			p.sent.Add(int64(n))
+		}
+
 		due := time.Now().Add(time.Duration(p.oneWay.Load()))
 		select {
-		case p.inFlight <- packet{data: bytes.Clone(buffer[:n]), to: to, due: due}:
+		case p.inFlight <- packet{data: bytes.Clone(buffer[:n]), to: f.To, due: due}:
 		case <-ctx.Done():
-			_ = to.Close()
+			_ = f.To.Close()
 			return
 		}
 		if n == 0 {

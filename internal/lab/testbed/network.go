@@ -2,12 +2,12 @@ package testbed
 
 import (
 	"context"
-	"errors"
 	"net"
 	"sync"
 
 	"github.com/quorumlock/quorumlock/internal/freeport"
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
+	"github.com/quorumlock/quorumlock/internal/relay"
 )
 
 // network is the set of proxies through which a layout's servers reach each other and clients reach
@@ -59,50 +59,28 @@ func (n *network) expose(machine string, port int) (int, error) {
 	}
 
 	listener = n.tap.Listen(listener, 0)
-	context.AfterFunc(n.ctx, func() { _ = listener.Close() })
 	n.working.Go(func() {
-		defer listener.Close() // before close returns
-		for {
-			caller, err := listener.Accept()
-			if err != nil {
-				return
-			}
-			n.working.Go(func() { n.relay(caller, machine, port) })
-		}
+		_ = relay.Serve(n.ctx, listener, new(net.Dialer).DialContext, localAddr(port), func(f relay.Flow) { n.carry(f, machine) })
 	})
 	return public, nil
 }
 
-// relay connects a caller to a port on the machine callee.
-func (n *network) relay(caller net.Conn, callee string, port int) {
-	defer caller.Close()
-	target, err := new(net.Dialer).DialContext(n.ctx, "tcp", localAddr(port))
-	if err != nil { // the server is dead
-		return
-	}
-	stop := context.AfterFunc(n.ctx, func() { _ = errors.Join(caller.Close(), target.Close()) })
-	defer stop()
-
-	source, _, _ := net.SplitHostPort(caller.RemoteAddr().String())
+// carry passes on one direction of a connection to the machine callee, whenever the path is open.
+func (n *network) carry(f relay.Flow, callee string) {
+	defer f.To.Close()
+	source, _, _ := net.SplitHostPort(f.Client.RemoteAddr().String())
 	isClient := source == "127.0.0.1"
-	pass := func(to, from net.Conn) {
-		defer to.Close()
-		buffer := make([]byte, 16<<10)
-		for {
-			count, readErr := from.Read(buffer)
-			if !isClient && source != callee {
-				n.awaitPath(source, callee)
-			}
-			if _, err := to.Write(buffer[:count]); err != nil || readErr != nil {
-				return
-			}
+
+	buffer := make([]byte, 16<<10)
+	for {
+		count, readErr := f.From.Read(buffer)
+		if !isClient && source != callee {
+			n.awaitPath(source, callee)
+		}
+		if _, err := f.To.Write(buffer[:count]); err != nil || readErr != nil {
+			return
 		}
 	}
-
-	var both sync.WaitGroup
-	both.Go(func() { pass(target, caller) })
-	pass(caller, target)
-	both.Wait()
 }
 
 // awaitPath blocks while either machine is isolated.

@@ -36,7 +36,7 @@ func TestImports(t *testing.T) {
 	out := goList(t, "-deps", "-f", "{{if not .Standard}}{{.Module.Path}} {{.ImportPath}}{{end}}", ".")
 	packages := []string{"clock", "quorum", "redlock", "internal/access", "internal/members", "internal/node", "internal/node/connection",
 		"internal/node/nodeerr", "internal/node/schema", "internal/protocol", "internal/spread",
-		"internal/clientcheck", "internal/logqueue", "internal/parallel", "internal/repair",
+		"internal/clientcheck", "internal/logqueue", "internal/prefix", "internal/parallel", "internal/repair",
 		"internal/spread/assign", "internal/supervision", "internal/timing"}
 	for line := range strings.Lines(out) {
 		module, path, _ := strings.Cut(strings.TrimSpace(line), " ")

@@ -3,11 +3,11 @@ package bench
 import (
 	"context"
 	"errors"
-	"strings"
 	"sync"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/lab/bench/load"
+	"github.com/quorumlock/quorumlock/internal/prefix"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -93,7 +93,7 @@ func (m *meter) recordWait(waited time.Duration, count int64) {
 func kindOf(err error) string {
 	for _, known := range []error{redlock.ErrNoQuorum, redlock.ErrHeld, redlock.ErrExpired, redlock.ErrLost} {
 		if errors.Is(err, known) {
-			return strings.TrimPrefix(known.Error(), "redlock: ")
+			return prefix.Trim(known.Error())
 		}
 	}
 	return err.Error()

@@ -1,7 +1,7 @@
 // Package load generates load with workers that lock and unlock in a loop. Callers supply the
 // locking function and compute statistics from the cycles.
 //
-// It imports only the standard library, so it can drive any lock implementation, and
+// It imports only the standard library and package timing, so it can drive any lock implementation, and
 // integration/peers can compile it against another revision of this project.
 package load
 
@@ -11,6 +11,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
 // Lease is a lock that is held.
@@ -93,7 +95,7 @@ type Generator struct {
 // [Generator.Stop] is called.
 func New(ctx context.Context, spec Spec) *Generator {
 	if spec.SleepUntil == nil {
-		spec.SleepUntil = func(ctx context.Context, t time.Time) { sleep(ctx, time.Until(t)) }
+		spec.SleepUntil = func(ctx context.Context, t time.Time) { timing.Sleep(ctx, time.Until(t)) }
 	}
 	g := &Generator{
 		due:       make(chan time.Time),
@@ -147,7 +149,7 @@ func (g *Generator) Stop() {
 // work runs one worker of a closed loop.
 func (g *Generator) work(ctx context.Context, worker int, lock Lock) {
 	<-g.scheduled
-	sleep(ctx, time.Until(g.begin))
+	timing.Sleep(ctx, time.Until(g.begin))
 	for due := g.begin; ctx.Err() == nil && due.Before(g.end); due = time.Now() {
 		g.finish(ctx, g.cycle(ctx, worker, lock, due))
 	}
@@ -157,9 +159,11 @@ func (g *Generator) work(ctx context.Context, worker int, lock Lock) {
 func (g *Generator) finish(ctx context.Context, c Cycle) {
 	g.spec.Record(c)
 	if !c.Locked {
-		sleep(ctx, errorPause)
+		timing.Sleep(ctx, errorPause)
 	}
-	sleep(ctx, g.spec.ThinkTime)
+	if g.spec.ThinkTime > 0 { // A timer for every cycle would count toward the CPU time of a lock.
+		timing.Sleep(ctx, g.spec.ThinkTime)
+	}
 }
 
 func (g *Generator) cycle(ctx context.Context, worker int, lock Lock, due time.Time) Cycle {
@@ -189,17 +193,6 @@ func (g *Generator) cycle(ctx context.Context, worker int, lock Lock, due time.T
 	c.Ended = time.Now()
 	c.Unlock = c.Ended.Sub(unlocking)
 	return c
-}
-
-// sleep waits for d, or until ctx is canceled.
-func sleep(ctx context.Context, d time.Duration) {
-	if d <= 0 {
-		return
-	}
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
 }
 
 // LockMany acquires count locks concurrently. Callers hold them during the load, to see whether it

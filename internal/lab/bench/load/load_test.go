@@ -116,14 +116,14 @@ func TestErrors(t *testing.T) {
 	})
 }
 
-// The package compiles with any revision of the library, because it imports none of it.
+// The package compiles with other revisions of the library, because it needs only their timing.Sleep.
 func TestImports(t *testing.T) {
 	p, err := build.ImportDir(".", 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, path := range p.Imports {
-		if strings.Contains(path, ".") {
+		if strings.Contains(path, ".") && !strings.HasSuffix(path, "/internal/timing") {
 			t.Errorf("got an import of %s", path)
 		}
 	}

@@ -5,8 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/redis/go-redis/v9"
-
+	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/node/nodeerr"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 )
@@ -21,46 +20,19 @@ func checkReplicas(ctx context.Context, h Health, replicas int) error {
 		return schema.UnconfirmedError(h.Info.Online, h.Info.Syncing, replicas)
 	}
 
-	isStored := h.Info.Settings.Replicas >= replicas
-	if !isStored {
-		want = min(h.Info.Online, replicas)
+	if h.Info.Settings.Replicas >= replicas { // The setting is stored already, so only what a lock needs matters.
+		return awaitReplicas(ctx, h.Node, want, "check replication")
 	}
-
-	have, err := awaitReplicas(ctx, h.Node.Client(), want)
-	switch {
-	case err != nil:
-		return nodeerr.Explain(err, h.Node.Timeout())
-	case have >= want:
-		return nil
-	case isStored:
-		return schema.UnconfirmedError(have, h.Info.Syncing, replicas)
-	}
-	return &nodeerr.Error{
-		Code: nodeerr.Unconfirmed,
-		Text: fmt.Sprintf("only %d of %d replicas confirmed a write: check replication; "+
-			"if this is a managed Redis with replication turned off, use --replicas 0 or IgnoreReplicas", have, want),
-	}
+	return awaitReplicas(ctx, h.Node, min(h.Info.Online, replicas),
+		"check replication, or on a managed Redis with replication turned off, use --replicas 0 or IgnoreReplicas")
 }
 
 // awaitSettingsOnReplicas waits until each node's online replicas, up to Replicas of them, have the settings.
 // Confirmation by half of them is not enough, because a replica promoted without the settings looks like a new
 // server, and clients would set it up without Replicas (A7).
-func (m *Members) awaitSettingsOnReplicas(ctx context.Context) []error {
-	return m.each(func(_ int, client *redis.Client) error {
-		info, err := ReadInfo(ctx, client, m.stored, schema.Update{})
-		if err != nil {
-			return err
-		}
-
-		want := min(info.Online, m.stored.Replicas)
-		have, err := awaitReplicas(ctx, client, want)
-		if err != nil || have >= want {
-			return err
-		}
-		return &nodeerr.Error{
-			Code: nodeerr.Unconfirmed,
-			Text: fmt.Sprintf("only %d of %d replicas confirmed the settings: check replication, then run init again", have, want),
-		}
+func (m *Members) awaitSettingsOnReplicas(ctx context.Context, all []Health) []error {
+	return m.errorsOf(all, func(h Health) error {
+		return awaitReplicas(ctx, h.Node, min(h.Info.Online, m.stored.Replicas), "check replication, then run init again")
 	})
 }
 
@@ -68,12 +40,17 @@ func (m *Members) awaitSettingsOnReplicas(ctx context.Context) []error {
 // after it comes online.
 const replicaWait = 5 * time.Second
 
-// awaitReplicas waits until want replicas have caught up with their master, and returns how many have.
-func awaitReplicas(ctx context.Context, client *redis.Client, want int) (have int, err error) {
+// awaitReplicas waits until want replicas have caught up with their master. If they don't, its error ends with advice.
+func awaitReplicas(ctx context.Context, n *node.Node, want int, advice string) error {
 	for began := time.Now(); ; time.Sleep(50 * time.Millisecond) {
-		have, err = schema.Replicated(ctx, client, want)
-		if err != nil || have >= want || time.Since(began) > replicaWait {
-			return have, err
+		have, err := schema.Replicated(ctx, n.Client(), want)
+		switch {
+		case err != nil:
+			return nodeerr.Explain(err, n.Timeout())
+		case have >= want:
+			return nil
+		case time.Since(began) > replicaWait:
+			return &nodeerr.Error{Code: nodeerr.Unconfirmed, Text: fmt.Sprintf("only %d of %d replicas confirmed a write: %s", have, want, advice)}
 		}
 	}
 }

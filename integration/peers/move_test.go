@@ -66,16 +66,16 @@ func withLock(ctx context.Context, locker *redlock.Locker, key string, d time.Du
 	if err != nil {
 		return err
 	}
-	defer lease.Unlock(ctx)
 
 	if lease.Fence() != 0 { // In Fenced mode, an outage can free the key before its expiry.
-		ctx = lease.Context(ctx)
+		return lease.Do(ctx, func(ctx context.Context, _ *redlock.Lease) error { return work(ctx) })
 	}
+	defer lease.Unlock(ctx)
 	return work(ctx)
 }
 
-// A service under load migrates from redsync directly to Fenced mode, with steps 2 and 4 of "Move from Plain
-// to Fenced" around the rollout. No request fails, and no two requests hold the same key at once.
+// A service under load follows "Move straight to Fenced" from redsync, and then shortens its restart waits. No request
+// fails, and no two requests hold the same key at once.
 func TestMoveFromRedsync(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -413,7 +413,7 @@ func (s *service) withBoth() instance {
 func (s *service) withThisLibrary() instance {
 	locker := s.locker()
 	return func(ctx context.Context, key string, work func(context.Context) error) error {
-		return withLock(ctx, locker, key+s.rename, serviceExpiry, work)
+		return locker.Do(ctx, key+s.rename, func(ctx context.Context, _ *redlock.Lease) error { return work(ctx) })
 	}
 }
 

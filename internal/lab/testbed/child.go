@@ -6,9 +6,15 @@ import (
 	"os/exec"
 	"strings"
 	"syscall"
+
+	"github.com/quorumlock/quorumlock/internal/process"
 )
 
-// This file contains helpers for all child processes. bind_*.go ties their lifetime to this process.
+// This file contains helpers for all child processes.
+
+// bind configures cmd, before it is started, to die with this process. It also gives cmd its own
+// process group, so that ^C reaches only this process.
+func bind(cmd *exec.Cmd) { cmd.SysProcAttr = process.Tied(syscall.SysProcAttr{Setpgid: true}) }
 
 // killGroup kills the process group of a command that was passed to bind.
 func killGroup(cmd *exec.Cmd) error {

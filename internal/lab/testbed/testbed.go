@@ -276,7 +276,7 @@ func (b *Bed) Close() error {
 // available after Close.
 func (b *Bed) ProcessorTime() (cpu time.Duration) {
 	for _, n := range b.everyNode() {
-		if p, ok := n.backend.(*process); ok {
+		if p, ok := n.backend.(*processNode); ok {
 			cpu += p.cmd.ProcessState.UserTime() + p.cmd.ProcessState.SystemTime()
 		}
 	}

@@ -2,17 +2,11 @@ package command
 
 import (
 	"encoding/binary"
-	"syscall"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
 )
-
-// supervised gives a command its own session, and kills it if its supervisor is killed.
-func supervised() *syscall.SysProcAttr {
-	return &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
-}
 
 // socketInode asks the kernel for the inode of the client's end of a connection; see sock_diag(7). It
 // returns 0 if that fails. It takes microseconds, whereas reading /proc/net/tcp takes 8 ms or more, which

@@ -46,7 +46,7 @@ func supervise(pipe *testbed.Pipe, args, env []string) error {
 
 	cmd := exec.Command(args[0], args[1:]...)
 	cmd.Env = env
-	cmd.SysProcAttr = supervised()
+	cmd.SysProcAttr = process.Tied(syscall.SysProcAttr{Setsid: true})
 	cmd.Stdout, cmd.Stderr = os.NewFile(3, "stdout"), os.NewFile(4, "stderr")
 	if err := cmd.Start(); err != nil {
 		return errors.Join(pipe.Send(0), pipe.Send(exit{Error: err.Error()}))

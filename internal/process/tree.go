@@ -2,6 +2,7 @@ package process
 
 import (
 	"fmt"
+	"maps"
 	"math"
 	"os"
 	"os/exec"
@@ -40,7 +41,7 @@ func readChildren(pid int) []int {
 }
 
 // searchForChildren reads the parent of every process on the machine.
-func searchForChildren(pid int) []int { return readAll().children[pid] }
+func searchForChildren(pid int) []int { return readAll().children(pid) }
 
 // Descendants returns the processes below root, parents first, except for zombies.
 func Descendants(root int) (all []Info) {
@@ -51,11 +52,11 @@ func Descendants(root int) (all []Info) {
 			list = runPS
 		}
 		t := list()
-		children = func(pid int) []int { return t.children[pid] }
-		read = func(pid int) Info { return t.infos[pid] }
+		children = t.children
+		read = func(pid int) Info { return t[pid] }
 	}
 
-	pids := slices.Clone(children(root))
+	pids := children(root)
 	seen := map[int]bool{root: true} // The listing is not atomic, so it could contain a cycle.
 	for i := 0; i < len(pids); i++ {
 		if p := read(pids[i]); p.PID != 0 && !p.IsZombie() && !seen[p.PID] {
@@ -68,23 +69,17 @@ func Descendants(root int) (all []Info) {
 }
 
 // A table describes all processes, by PID.
-type table struct {
-	infos    map[int]Info
-	children map[int][]int
-}
+type table map[int]Info
 
-func newTable() table { return table{make(map[int]Info), make(map[int][]int)} }
-
-func (t table) add(p Info) {
-	t.infos[p.PID] = p
-	t.children[p.Parent] = append(t.children[p.Parent], p.PID)
+func (t table) children(parent int) []int {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(t)), func(pid int) bool { return t[pid].Parent != parent })
 }
 
 func readAll() table {
-	t := newTable()
+	t := table{}
 	if isOwnProcFS() {
 		for _, pid := range numbersIn("/proc") {
-			t.add(Read(pid))
+			t[pid] = Read(pid)
 		}
 	}
 	return t
@@ -92,14 +87,14 @@ func readAll() table {
 
 // runPS is the substitute for readAll. ps does not show signals, so every process appears to catch all of them.
 func runPS() table {
-	t := newTable()
+	t := table{}
 	out, _ := exec.Command("ps", "-A", "-o", "pid=", "-o", "state=", "-o", "ppid=", "-o", "pgid=", "-o", "ucomm=").Output()
 	for line := range strings.Lines(string(out)) {
 		p := Info{Caught: math.MaxUint64}
 		var state string
 		if n, _ := fmt.Sscan(line, &p.PID, &state, &p.Parent, &p.Group, &p.Name); n >= 4 {
 			p.State = state[0]
-			t.add(p)
+			t[p.PID] = p
 		}
 	}
 	return t

@@ -26,8 +26,8 @@ func holding(t *testing.T, nodes *redlocktest.Nodes, ttl time.Duration) (*run, [
 
 func holdingBy(t *testing.T, ttl time.Duration, newLocker func(redlock.Config) *redlock.Locker) (*run, []step) {
 	t.Helper()
-	r := &run{Spec: Spec{Signal: syscall.SIGTERM}, log: func(string) {}, unusable: make(chan string, 1)}
-	r.cfg = redlock.Config{TTL: ttl, Observer: r.observer(), Logger: slog.New(slog.DiscardHandler)}
+	r := &run{Spec: Spec{Signal: syscall.SIGTERM}, log: func(string) {}}
+	r.cfg = redlock.Config{TTL: ttl, Logger: slog.New(slog.DiscardHandler)}
 	steps, err := newSteps(r.Spec, r.cfg)
 	if err != nil {
 		t.Fatal(err)

@@ -16,8 +16,10 @@ import (
 const maxMessages = 64
 
 // newMessages returns a queue for up to limit log lines, so that neither a lock nor a command is held
-// up by a blocked standard error.
+// up by a blocked standard error. It also catches SIGPIPE. Otherwise writing to standard error after its reader has
+// exited would terminate this process, and its commands with it.
 func newMessages(write func(line string), limit int) *logqueue.Queue[string] {
+	signal.Notify(make(chan os.Signal, 1), unix.SIGPIPE)
 	return logqueue.New(limit, write, func(dropped int) string {
 		return fmt.Sprintf("messages dropped while standard error was blocked: %d", dropped)
 	})
@@ -31,10 +33,6 @@ func printable(messages *logqueue.Queue[string], err error) error {
 	}
 	return err
 }
-
-// outliveStderr catches SIGPIPE. Otherwise writing to standard error after its reader has exited
-// would terminate this process, and its commands with it.
-func outliveStderr() { signal.Notify(make(chan os.Signal, 1), unix.SIGPIPE) }
 
 // stderrBlocks reports whether standard error stays unwritable for a full second.
 func stderrBlocks() bool {

@@ -73,7 +73,7 @@ func (g *guard) record(d delivery) delivery {
 	d.told = make(map[member]bool)
 
 	if d.isFinal || !isReload(d.signal) { // A service that survives a reload can still let a child become a daemon.
-		g.family.markAll(d.present)
+		g.family.mark(d.present...)
 	}
 	if d.isFinal || !g.latest.isFinal || g.ended != nil {
 		g.latest = d
@@ -108,7 +108,7 @@ func (g *guard) tellOrphans() {
 		return
 	}
 
-	g.family.markAll(g.latest.present)
+	g.family.mark(g.latest.present...)
 	if !g.latest.toGroup { // That was no reload, or the command was a mere wrapper.
 		g.broadcast(g.latest.signal, true)
 	}
@@ -137,7 +137,8 @@ func (g *guard) tellGroup(d delivery, group int, all []descendant) {
 
 		d.told[member{p.pid, p.group}] = true
 		if s := d.signalFor(p); s != 0 {
-			g.family.walk([]descendant{p}, g.family.mark) // Marking all would catch a daemon that a trap is starting.
+			// Marking all processes would catch a daemon that another one is starting in a trap.
+			g.family.walk([]descendant{p}, func(below descendant) { g.family.mark(below) })
 			_ = unix.Kill(p.pid, s)
 		}
 	}

@@ -39,18 +39,6 @@ func (f chaosNodesFlag) Set(s string) error {
 	return nil
 }
 
-// revisionsFlag collects the comma-separated revisions of all --mix flags.
-type revisionsFlag []string
-
-func (r *revisionsFlag) String() string { return strings.Join(*r, ",") }
-
-func (r *revisionsFlag) Type() string { return "string" }
-
-func (r *revisionsFlag) Set(list string) error {
-	*r = append(*r, strings.FieldsFunc(list, func(c rune) bool { return c == ',' })...)
-	return nil
-}
-
 // variantsFlag collects the comma-separated variants of all --variant flags.
 type variantsFlag []testbed.Variant
 

@@ -48,6 +48,8 @@ func (f *chaosFlags) repeatFlag(flag *pflag.Flag, preset string) (words []string
 		return []string{"--" + flag.Name + "=" + flag.Value.String()}
 	case "fault":
 		values = f.faults
+	case "mix":
+		values = f.mix
 	case "skip":
 		values = slices.DeleteFunc(slices.Clone(f.skip), func(name string) bool {
 			return preset != auditName && !slices.Contains(runChecks, name)

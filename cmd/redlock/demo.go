@@ -95,7 +95,7 @@ type story struct {
 var names = map[int]string{1: "ann", 2: "ben", 3: "cy ", 5: "dan"}
 
 func (s *story) begin() {
-	fmt.Fprintf(s.out, "Starting %d %s.\n", s.nodes.Nodes, s.nodes.Kind.Plural())
+	fmt.Fprintf(s.out, "Starting %s.\n", s.nodes.Describe())
 }
 
 func (s *story) introduce() {

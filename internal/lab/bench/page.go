@@ -38,13 +38,6 @@ func colored(lines []report.Line) []report.Line {
 	return lines
 }
 
-var nodeNouns = map[testbed.Kind]string{
-	"":               "existing node",
-	testbed.Docker:   "Redis container",
-	testbed.Process:  "redis-server process",
-	testbed.Embedded: "in-memory node",
-}
-
 // Page presents the result. It omits the sections that would say nothing about this run.
 func (r *Result) Page() *report.Page {
 	page := &report.Page{
@@ -156,7 +149,7 @@ func (r *Result) describeNodes() string {
 	if r.Layout != testbed.Independent {
 		return testbed.Spec{Kind: r.Kind, Layout: r.Layout}.Describe()
 	}
-	return report.Count(len(r.Nodes), nodeNouns[r.Kind])
+	return report.Count(len(r.Nodes), r.Kind.Noun())
 }
 
 // describeServers says which Redis the nodes ran, and on which machine the clients ran.

@@ -6,6 +6,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
+
 	"github.com/quorumlock/quorumlock/internal/lab/history"
 	"github.com/quorumlock/quorumlock/internal/lab/report"
 )
@@ -83,11 +85,7 @@ func (r *Report) actions() (actions []string) {
 }
 
 func actionsText(actions []string) string {
-	last := len(actions) - 1
-	if last == 0 {
-		return "The run " + actions[0] + "."
-	}
-	return "The run " + strings.Join(actions[:last], ", ") + ", and " + actions[last] + "."
+	return "The run " + english.OxfordWordSeries(actions, "and") + "."
 }
 
 func howOften(times int) string {

@@ -165,12 +165,12 @@ func TestReportShowsWhatHappened(t *testing.T) {
 
 func TestFaultsReadPlainly(t *testing.T) {
 	for want, faults := range map[string][]FaultCount{
-		"killed a minority of the nodes once, and killed one node once": {{"kill:minority", 1}, {"kill:1", 1}},
-		"slowed node 2 by 5ms twice":                                    {{"slow:#2:5ms@1s+1s", 1}, {"slow:#2:5ms@9s", 1}},
-		"killed and erased 2 nodes 1,200 times":                         {{"kill:2:empty", 1200}},
-		"injected 7 faults of 6 kinds":                                  {{"kill:1", 2}, {"kill:2", 1}, {"cut:1", 1}, {"cut:2", 1}, {"pause:1", 1}, {"pause:2", 1}},
-		"switched to nodes 1-5 once":                                    {{"nodes:1-5", 1}},
-		"created a stale holder 3 times":                                {{"stale holder", 3}},
+		"killed a minority of the nodes once and killed one node once": {{"kill:minority", 1}, {"kill:1", 1}},
+		"slowed node 2 by 5ms twice":                                   {{"slow:#2:5ms@1s+1s", 1}, {"slow:#2:5ms@9s", 1}},
+		"killed and erased 2 nodes 1,200 times":                        {{"kill:2:empty", 1200}},
+		"injected 7 faults of 6 kinds":                                 {{"kill:1", 2}, {"kill:2", 1}, {"cut:1", 1}, {"cut:2", 1}, {"pause:1", 1}, {"pause:2", 1}},
+		"switched to nodes 1-5 once":                                   {{"nodes:1-5", 1}},
+		"created a stale holder 3 times":                               {{"stale holder", 3}},
 	} {
 		if got := (&Report{Faults: faults}).Summary(); got != " The run "+want+"." {
 			t.Errorf("got %q, want %q", got, want)

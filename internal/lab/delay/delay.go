@@ -10,12 +10,12 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/quorumlock/quorumlock/internal/relay"
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
 // Proxy is a TCP proxy that delays all bytes equally in both directions. It does not delay opening
@@ -108,9 +108,7 @@ func (p *Proxy) RoundTrip() (time.Duration, error) {
 			return 0, fmt.Errorf("unexpected reply %q to PING", reply)
 		}
 	}
-
-	slices.Sort(times)
-	return times[pings/2], nil
+	return timing.Median(times), nil
 }
 
 // carry queues the data of a flow for delivery, until its source is closed.

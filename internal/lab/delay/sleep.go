@@ -3,6 +3,8 @@ package delay
 import (
 	"context"
 	"time"
+
+	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
 const (
@@ -27,12 +29,8 @@ func NewSleeper() *Sleeper {
 
 // Until blocks until the deadline. If ctx is canceled, it returns within about 2 ms.
 func (s *Sleeper) Until(ctx context.Context, deadline time.Time) {
-	if coarse := time.Until(deadline) - margin; coarse > 0 {
-		select {
-		case <-time.After(coarse):
-		case <-ctx.Done():
-			return
-		}
+	if coarse := time.Until(deadline) - margin; coarse > 0 && !timing.Sleep(ctx, coarse) {
+		return
 	}
 	select {
 	case t := <-s.idle:

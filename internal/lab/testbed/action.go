@@ -6,9 +6,8 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/hashicorp/go-multierror"
-
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/parallel"
 )
 
 // action is what a fault does to one node or client. Instant faults have no undo.
@@ -20,11 +19,7 @@ type action struct {
 func each(actions []action, do func(context.Context, action) error) error {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), 30*time.Second, errors.New("timed out after 30s"))
 	defer cancel()
-	var all multierror.Group
-	for _, a := range actions {
-		all.Go(func() error { return do(ctx, a) })
-	}
-	return errors.Join(all.Wait().WrappedErrors()...)
+	return errors.Join(parallel.Map(actions, func(a action) error { return do(ctx, a) })...)
 }
 
 // nodeAction returns what a fault does to a node.

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/go-multierror"
 	"github.com/redis/go-redis/v9"
 
+	"github.com/quorumlock/quorumlock/internal/lab/report"
 	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
@@ -55,15 +56,16 @@ func (s Spec) Describe() (text string) {
 	case Cluster:
 		text = fmt.Sprintf("a cluster of 3 masters and %d replicas", s.clusterSize()-clusterShards)
 	default:
-		if s.Nodes == 1 {
-			return "1 " + s.Kind.singular()
+		text = report.Count(s.Nodes, s.Kind.Noun())
+		if s.Kind == Embedded {
+			text += " (slower than Redis)"
 		}
-		return fmt.Sprintf("%d %s", s.Nodes, s.Kind.Plural())
+		return text
 	}
 	for _, v := range s.Variants {
 		text += ", " + string(v)
 	}
-	return text + " (" + s.Kind.Plural() + ")"
+	return text + " (" + report.Plural(s.Kind.Noun()) + ")"
 }
 
 // checkLayout returns an error if the servers of a layout with replicas cannot be started.

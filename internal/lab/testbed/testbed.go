@@ -20,10 +20,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/hashicorp/go-multierror"
-
 	"github.com/quorumlock/quorumlock/internal/lab/tap"
 	"github.com/quorumlock/quorumlock/internal/memory"
+	"github.com/quorumlock/quorumlock/internal/parallel"
 )
 
 // ErrUnsupported means that this kind of node does not support an operation.
@@ -259,11 +258,7 @@ func (b *Bed) Addrs() []string {
 func (b *Bed) Close() error {
 	b.closing.Do(func() {
 		b.program.close()
-		var all multierror.Group
-		for _, n := range b.everyNode() {
-			all.Go(n.close)
-		}
-		b.closed = errors.Join(all.Wait().WrappedErrors()...)
+		b.closed = errors.Join(parallel.Map(b.everyNode(), (*Node).close)...)
 		b.network.close()
 		if b.dir != "" {
 			b.closed = errors.Join(b.closed, os.RemoveAll(b.dir), syscall.Close(b.lock))

@@ -28,9 +28,10 @@ func longBlocks(r *chaos.Report) (blocks []report.Block) {
 	}
 	if hasViolation {
 		minute := r.MinuteAround(first.Earliest.At)
-		detail := r.Detail(minute, slices.Concat(nodes, holders(r, minute)))
+		keys, note := holders(r, minute)
+		detail := r.Detail(minute, slices.Concat(nodes, keys))
 		detail.Heading = "The minute around the first violation"
-		detail.Text = "A red line marks each second with a violation. A key's bars last as long as its clients considered their leases valid." + uncontendedNote(r)
+		detail.Text = "A red line marks each second with a violation. A key's bars last as long as its clients considered their leases valid." + note
 		blocks = append(blocks, detail)
 	}
 

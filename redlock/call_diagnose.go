@@ -20,6 +20,7 @@ func (localError) Unwrap() error   { return ErrExpired }
 
 const (
 	errOverloaded localError = "request not sent, because this process is making more calls than the nodes can serve"
+	errPaused     localError = "request not sent, because the nodes are answering too slowly"
 	errStalled    localError = "this process was stalled"
 )
 

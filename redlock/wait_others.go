@@ -89,6 +89,7 @@ func (o *othersWait) recordFailure(now clock.Instant, failed *failure, turns *pr
 	takesTurns := turns != nil && errors.Is(failed.cause, ErrHeld)
 	round := protocol.LostRound{
 		Took:     failed.took,
+		Delay:    o.core.ofMajority((*node.Node).Delay),
 		Replies:  failed.replies,
 		Queued:   failed.queued,
 		Waits:    o.core.waitingQueues,
@@ -170,19 +171,24 @@ func (c *core) newPlace(now clock.Instant) node.Place {
 //
 // We ask for three round trips: one for the notification and the grant, one for an in-flight batch
 // that may delay the grant, and one as a safety margin.
-func (c *core) reservationTime() time.Duration {
+//
+// If no node has answered yet, the result is 0. The nodes reserve a key for at least [protocol.ReservedFor] in any case.
+func (c *core) reservationTime() time.Duration { return 3 * c.ofMajority((*node.Node).LastTrip) }
+
+// ofMajority returns the largest value of measure among the majority of nodes with the smallest ones. It leaves out
+// nodes that have never answered.
+func (c *core) ofMajority(measure func(*node.Node) time.Duration) time.Duration {
 	members := c.group.Members.Load()
-	rtts := make([]time.Duration, 0, len(members.Nodes))
+	values := make([]time.Duration, 0, len(members.Nodes))
 	for _, n := range members.Voters {
-		if rtt := n.RTT(); rtt != 0 {
-			rtts = append(rtts, rtt)
+		if n.LastTrip() != 0 {
+			values = append(values, measure(n))
 		}
 	}
-	if len(rtts) == 0 {
-		return 0 // The nodes reserve a key for at least protocol.ReservedFor, whatever we ask for.
+	if len(values) == 0 {
+		return 0
 	}
 
-	slices.Sort(rtts)
-	slowestOfMajority := rtts[min(members.Rule.Need(), len(rtts))-1]
-	return 3 * slowestOfMajority
+	slices.Sort(values)
+	return values[min(members.Rule.Need(), len(values))-1]
 }

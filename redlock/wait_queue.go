@@ -131,7 +131,7 @@ func (w *waiter) next() step {
 	}
 
 	w.asks = next.ask
-	w.reserved = next.ask && q.others != nil && q.others.wait.Reserved()
+	w.reserved = next.ask && q.isReserved()
 	if !next.ask && w.wake == nil {
 		w.wake = newSignal()
 	}
@@ -184,6 +184,16 @@ func (w *waiter) sleep(ctx context.Context, backoff time.Duration) bool {
 		return false
 	}
 	return true
+}
+
+// watchReservation reports whether the resource has been reserved for this process since the acquirer's step began.
+// If not, w.wake signals when to look again. The core's mu must be held.
+func (w *waiter) watchReservation() bool {
+	w.reserved = w.queue.isReserved()
+	if w.wake == nil {
+		w.wake = newSignal()
+	}
+	return w.reserved
 }
 
 // accept completes a handoff on the receiving side. It returns false if the lease is no longer
@@ -282,6 +292,9 @@ func (q *localQueue) backoff() time.Duration {
 	return q.others.wait.Next(clock.Now())
 }
 
+// isReserved reports whether a node may have reserved the resource for this process.
+func (q *localQueue) isReserved() bool { return q.others != nil && q.others.wait.Reserved() }
+
 // remove removes w from the queue.
 func (q *localQueue) remove(w *waiter) {
 	// The report on long waits resumes behind the last waiter that it has covered, which must stay in the list.
@@ -296,7 +309,7 @@ func (q *localQueue) remove(w *waiter) {
 // ask sooner. When the last waiter is gone, it removes the process from the nodes' wait queues. It deletes
 // the queue once there are no leases either.
 func (q *localQueue) changed() {
-	if w := q.acquirer(); w != nil && !w.asks { // A waiter that is in a round calls next afterwards anyway.
+	if w := q.acquirer(); w != nil {
 		w.wake.notify()
 	}
 	if !q.waiters.isEmpty() {

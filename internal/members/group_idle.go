@@ -1,9 +1,11 @@
 package members
 
 import (
+	"math/rand/v2"
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node"
 )
 
 // This file keeps an idle client in contact with its nodes.
@@ -20,13 +22,15 @@ func (g *Group) StayInContact() {
 // startIdleTimerLocked schedules [Group.refreshIdleNodes], unless it is already scheduled.
 func (g *Group) startIdleTimerLocked(m *Members) {
 	if g.idleTimer == nil && !g.view.closed && !g.cfg.Plain {
+		g.idlePhase = rand.N(time.Hour)
 		g.idleTimer = time.AfterFunc(m.maxInfoAge(), g.refreshIdleNodes)
 	}
 }
 
-// refreshIdleNodes requests the info of every voter whose last info is older than maxInfoAge.
+// refreshIdleNodes pings every voter whose last info is older than maxInfoAge, which verifies that info.
 // Without this, a process that locks once an hour would not learn of a membership change until the
-// old nodes had been shut down.
+// old nodes had been shut down. AskInfo would force the info script, which costs a node six times as
+// much as a recheck.
 func (g *Group) refreshIdleNodes() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -43,10 +47,13 @@ func (g *Group) refreshIdleNodes() {
 	now := clock.Now()
 	for _, n := range m.Voters {
 		if now.Sub(g.view.observed[n.Index].askedAt) > m.maxInfoAge() {
-			n.AskInfo()
+			n.Send(node.Ping())
 		}
 	}
-	g.idleTimer.Reset(m.maxInfoAge())
+
+	// Each process has its own phase, or a fleet that has started together would overload a small node with its pings.
+	period := m.maxInfoAge()
+	g.idleTimer.Reset(period - (now.Mono()+g.idlePhase)%period)
 }
 
 // checkWhileIdle checks the nodes, and then schedules the next call of [Group.refreshIdleNodes].

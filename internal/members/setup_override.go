@@ -35,7 +35,10 @@ func (g *Group) OverrideFirstClient(ctx context.Context, want schema.Settings, s
 	mustStay := func(h Health) bool {
 		return h.Info.Conf != nil || h.Info.Online < next.Replicas || checkForInit(ctx, h, next.Replicas, setup) != nil
 	}
-	if slices.ContainsFunc(all, mustStay) || m.whyWait(ctx, m.stored.MaxTTL) != "" {
+	if slices.ContainsFunc(all, mustStay) {
+		return
+	}
+	if why, _ := m.whyWait(ctx, m.stored.MaxTTL); why != "" {
 		return
 	}
 

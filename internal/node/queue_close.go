@@ -95,13 +95,9 @@ func (q *requestQueue) gracePeriod() time.Duration {
 	return 250*time.Millisecond + 4*rtt + time.Duration(q.releasesLeft())*100*time.Microsecond
 }
 
-// IsAbsent reports whether the node is down, other than for a reply that arrived late, and has no
-// release to acknowledge. Such a node closes without an error, but does not count toward the majority
-// that another client needs.
-func (n *Node) IsAbsent() bool {
-	down := n.Down()
-	return down != nil && !down.AnsweredLate && n.queue.releasesLeft() == 0
-}
+// IsAbsent reports whether the node is down, and has no release to acknowledge. Such a node closes without an
+// error, but does not count toward the majority that another client needs.
+func (n *Node) IsAbsent() bool { return n.Down() != nil && n.queue.releasesLeft() == 0 }
 
 // isAwaited reports whether a slow or down node is worth waiting for, because a request that a holder
 // needs, or the release of a key with a long expiry, is queued, in flight, or due to be resent.

@@ -92,7 +92,7 @@ func (p *pending) skipRelease(notGranting *nodeerr.Error) {
 // hasQueuedTooLong reports whether a grant has waited so long that the process must be overloaded.
 func (p *pending) hasQueuedTooLong(n *Node, now clock.Instant) bool {
 	// The batch ahead may have been resent, which takes two more round trips.
-	longestWait := n.cfg.Timeout + 2*min(n.MinRTT(), n.cfg.Timeout)
+	longestWait := n.Patience() + 2*min(n.MinRTT(), n.cfg.Timeout)
 
 	// If the lease has become a ticket, a late grant could lock the key again after UnlockTicket. The node
 	// prevents that only for [transport.longestGrant], which does not allow for those two round trips.

@@ -37,7 +37,7 @@ const (
 // While replies are late, a request that misses a batch loses a whole slow round trip. In that case
 // gather sleeps briefly, to collect the renewals triggered by the other nodes' latest replies.
 func (s *sender) gather(yield func()) (now clock.Instant) {
-	if s.transport.wait.late {
+	if s.transport.wait.late && clock.Now().Mono()-time.Duration(s.node.load.heardAt.Load()) < idleTime {
 		time.Sleep(slowGatherTime)
 	}
 

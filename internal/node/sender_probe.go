@@ -91,12 +91,7 @@ func (s *sender) probe() {
 
 		// A failed release can return to the queue. If markUp insisted on an empty queue, this loop could
 		// resend that release without a pause, and keep a working node down. A later probe retries it.
-		wasDown, isUp := s.queue.markUp(someFailed)
-		if wasDown != nil {
-			s.updateAvailability(nil)
-			s.node.cfg.Logger.Info("redlock: node is back", "node", s.node.addr, "down", time.Since(s.downSince).Round(time.Millisecond))
-		}
-		if isUp {
+		if s.markUp(someFailed) {
 			return
 		}
 	}

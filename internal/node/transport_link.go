@@ -16,7 +16,7 @@ import (
 // link is the sender's end of a node's connection: a go-redis client whose one connection comes from
 // the [connection.Connector]. It waits for overdue replies, and reports to the connector how each batch went.
 //
-// A node that does not reply within the timeout is down for new locks. The link nevertheless
+// A node that does not reply within [Node.Patience] is down for new locks. The link nevertheless
 // continues to wait, because a holder can still use a late reply (R9).
 //
 // Only the sender's goroutine may use a link. go-redis dials on a goroutine of its own, so the
@@ -25,8 +25,8 @@ type link struct {
 	node *Node
 	// onConnect runs on each new connection, before any other command.
 	onConnect func(context.Context, *redis.Conn) error
-	// onLate is called from inside a blocked read as soon as the timeout has elapsed.
-	onLate func()
+	// onSlow is called from inside a blocked read as soon as [Node.Patience] has elapsed.
+	onSlow func(patience time.Duration)
 	guest  connection.Guest
 
 	client      *redis.Client
@@ -34,6 +34,7 @@ type link struct {
 	credentials *credentialWatcher // nil unless the client has streaming credentials
 	usedAt      clock.Instant      // when the last batch began
 	wait        replyWait
+	patience    time.Duration // for the current round trip; see [Node.Patience]
 	upSince     time.Duration // the earliest monotonic time at which the server may have started; 0 if unknown
 
 	winner      atomic.Pointer[connection.Dialed] // a candidate that answered first, until the next dial takes it
@@ -75,11 +76,24 @@ func (l *link) reconnect() {
 		OverdueAt:    &l.wait.overdueAt,
 		Overdue:      l.readOverdue,
 		WriteLarge:   l.writeLarge,
-		Asking:       func() { l.node.askedAt.Store(int64(clock.Now().Mono())) },
-		Heard:        l.node.connector.Heard,
+		Asking:       l.asking,
+		Heard:        l.heard,
 		AvoidsHello:  l.node.cfg.Plain,
 	})
 	l.pipe = l.client.Pipeline()
+}
+
+// asking is called when a round trip begins. Its patience is fixed now, or a reply that trickles in would earn
+// itself more and more time.
+func (l *link) asking() {
+	now := clock.Now().Mono()
+	l.node.askedAt.Store(int64(now))
+	l.patience = l.node.patienceAt(now)
+}
+
+func (l *link) heard() {
+	l.node.connector.Heard()
+	l.node.recordTrip()
 }
 
 func (l *link) close() {
@@ -151,7 +165,7 @@ func (l *link) beginBatch(now clock.Instant) {
 	rtt := n.MinRTT()
 	timeToReplace := connection.OpeningTrips*rtt + rtt + rtt/2
 	canReplaceInTime := n.clock.hasTrip.Load() && timeToReplace < n.cfg.Timeout/2
-	if (wasIdle || hasLongTimeout) && canReplaceInTime && n.Down() == nil {
+	if (wasIdle || hasLongTimeout) && canReplaceInTime && n.Down() == nil && n.patienceAt(now.Mono()) == n.cfg.Timeout {
 		l.wait.overdueAt = time.Now().Add(n.cfg.Timeout / 2)
 	}
 }
@@ -221,20 +235,25 @@ func (l *link) transferSlowly(
 		count, err = transfer()
 	}()
 
+	// A node that is known to be slow gets more time, and no candidate adds to its load meanwhile.
+	slowAt := deadline.Add(l.patience - cfg.Timeout)
+	if l.patience > cfg.Timeout {
+		r.HeadStart = time.Until(slowAt)
+	}
 	r.Replicas = l.wait.candidateReplicas
 	// If a candidate wins, the transfer gets a little more time, because a node that was merely busy
 	// answers on both connections at about the same time.
 	endRace := l.node.connector.Race(r, func() { _ = setDeadline(time.Now().Add(connection.LateRead)) })
 
-	timeout := time.NewTimer(time.Until(deadline))
+	timeout := time.NewTimer(time.Until(slowAt))
 	defer timeout.Stop()
 	select {
 	case <-done:
 	case <-timeout.C:
-		l.wait.late = true
-		l.onLate()
+		l.onSlow(l.patience)
 		<-done
 	}
+	l.wait.late = l.wait.late || !time.Now().Before(deadline)
 
 	// Do not wait for a candidate that is still in progress.
 	winner := endRace(0)

@@ -33,6 +33,7 @@ func (a *Attempt) holdIfValid(out *Effects, now clock.Instant) {
 	a.Fence = a.largestFence * MaxHolders // Each tick stands for a block of tokens, one per holder.
 	a.wonRule = a.rule
 	a.acquired = now
+	a.giveUpAt = 0
 	a.holding = clock.Window{Start: now, Length: cmp.Or(a.p.MaxHold, math.MaxInt64)}
 	if a.hasLongExpiry() { // The write-back was its first renewal.
 		a.renewWindow()

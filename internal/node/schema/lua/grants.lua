@@ -43,7 +43,9 @@ end
 local function node_refusal(owner, proposal, options)
   if undone[owner] then
     return 0
-  elseif options.held and (now > options.deadline or redis.call('EXISTS', options.tombstone) == 1) then
+  elseif options.held and now > options.deadline then
+    return 0
+  elseif options.tombstone and redis.call('EXISTS', options.tombstone) == 1 then
     return 0
   elseif now < ready and not options.held then
     -- The node is in its restart wait (R6). This applies to a resume too, because the node may have

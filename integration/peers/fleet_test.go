@@ -20,6 +20,19 @@ func TestFleet(t *testing.T) {
 	}
 }
 
+// No lock is faster than the servers' pauses allow, and the servers run again afterward.
+func TestThrottled(t *testing.T) {
+	w := throttled()
+	w.Size, w.minLength = 6, 2*throttleStall
+	found := mustMeasure(t, newRunner(t, "Fenced,redsync"), w)
+	for _, c := range found.Clients {
+		wantPositive(t, found, c.Name, "locks/s", "served")
+		if p99 := found.Median(c.Name, "p99 ms"); p99 < benchrun.Milliseconds(throttlePeriod/2) {
+			t.Errorf("%s: p99 is %v ms, want at least half of the throttle's period", c.Name, p99)
+		}
+	}
+}
+
 // Holders connect over TLS, lose their leases in a stall that is longer than the TTL, and get new ones.
 func TestStall(t *testing.T) {
 	if testing.Short() {

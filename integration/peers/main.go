@@ -41,7 +41,7 @@ func main() {
 	var o options
 	flag.StringVar(&o.base, "base", "", "compare this library with another version of itself: a checkout's directory, or a git revision")
 	flag.StringVar(&o.only, "only", "", "workloads, comma-separated: "+strings.Join(families(), ", ")+
-		", one of a family such as far20, occasional, hotkey, semaphore, capacity, stall, stallholders, resetholders or resetholderswaited, or none; default all, with -base 1, 16, 64 and 256 workers")
+		", one of a family such as far20, occasional, rare, throttled, hotkey, semaphore, capacity, stall, stallholders, resetholders or resetholderswaited, or none; default all, with -base 1, 16, 64 and 256 workers")
 	flag.StringVar(&o.clients, "clients", "", "clients, comma-separated, such as Fenced,redsync; default all, with -base Fenced,Plain")
 	flag.IntVar(&o.rounds, "rounds", defaultRounds, "runs per client; long workloads have fewer")
 	flag.IntVar(&o.longRounds, "long-rounds", 0, "runs per client for every workload, including the long ones")

@@ -20,7 +20,7 @@ func checkReplicas(ctx context.Context, h Health, replicas int) error {
 		return schema.UnconfirmedError(h.Info.Online, h.Info.Syncing, replicas)
 	}
 
-	if h.Info.Settings.Replicas >= replicas { // The setting is stored already, so only what a lock needs matters.
+	if h.Info.Conf != nil && h.Info.Settings.Replicas >= replicas { // The node is set up, so only what a lock needs matters.
 		return awaitReplicas(ctx, h.Node, want, "check replication")
 	}
 	return awaitReplicas(ctx, h.Node, min(h.Info.Online, replicas),

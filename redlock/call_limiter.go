@@ -170,6 +170,17 @@ func (l *concurrencyLimiter) await(ctx context.Context, c *call, options grantOp
 	return why == nil, why
 }
 
+// tryPermit takes a permit, and reports false if that would mean waiting.
+func (l *concurrencyLimiter) tryPermit() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.inUse >= l.limit || l.waiting.Len() > 0 {
+		return false
+	}
+	l.inUse++
+	return true
+}
+
 // release returns a permit. It passes to the first waiting call, unless the limit has dropped
 // below the number of permits in use.
 func (l *concurrencyLimiter) release() {

@@ -20,7 +20,7 @@ func (c *call) awaitTurn(ctx context.Context, options grantOptions) (hasPermit b
 		}
 
 		// The pause comes last, because the wait for a permit often ends with a late reply.
-		if c.pauseLeft() <= 0 {
+		if !c.pauses || c.pauseEnd() <= clock.Now().Mono() {
 			return true, nil
 		}
 		l.limiter.release()
@@ -28,52 +28,68 @@ func (c *call) awaitTurn(ctx context.Context, options grantOptions) (hasPermit b
 		if !c.pause(ctx) {
 			return false, paused
 		}
+		if l.limiter.tryPermit() {
+			return true, nil
+		}
 	}
 }
 
-// pauseLeft returns how much longer the call should wait before its next round. A call with a limit of its own
+// pauseEnd returns the monotonic time at which the call may start its next round. A call with a limit of its own
 // leaves half of that for the round.
-func (c *call) pauseLeft() time.Duration {
-	until := c.locker.group.Members.Load().NextGrant()
-	if until == 0 {
-		return 0
-	}
+func (c *call) pauseEnd() time.Duration {
+	end := c.locker.group.Members.Load().NextGrant()
 	if c.slowLimit != 0 {
-		until = min(until, c.began.Mono()+c.slowLimit/2)
+		end = min(end, c.began.Mono()+c.slowLimit/2)
 	}
-	return until - clock.Now().Mono()
+	return end
 }
 
-// pause sleeps until the pause may be over, or the key may have been reserved for this process. It returns false if
-// ctx is canceled or the Locker is closed first.
+// pause sleeps until the current pause is over, or the key has been reserved for this process. It does not wait for
+// a pause that begins meanwhile, because urgent calls could keep starting new ones. It returns false if ctx is
+// canceled or the Locker is closed first.
 func (c *call) pause(ctx context.Context) bool {
+	l := c.locker
+	for end := c.pauseEnd(); end != 0; end = min(end, c.pauseEnd()) {
+		left := end - clock.Now().Mono()
+		if left <= 0 {
+			break
+		}
+
+		ended, isNeeded := c.beginPause(left)
+		if !isNeeded {
+			break
+		}
+		select {
+		case <-time.After(left):
+		case <-ended:
+		case <-c.waiter.wake:
+		case <-ctx.Done():
+			return false
+		case <-l.open.Done():
+			return false
+		}
+	}
+	return true
+}
+
+// beginPause prepares the call to sleep for left, and returns a channel that is closed if the pause ends early.
+func (c *call) beginPause(left time.Duration) (ended <-chan struct{}, isNeeded bool) {
 	l := c.locker
 	c.yieldAdmission()
 
 	l.mu.Lock()
+	defer l.mu.Unlock()
 	if l.pauseEnded == nil {
 		l.pauseEnded = make(chan struct{})
 	}
-	ended := l.pauseEnded
-	isReserved := c.queues() && c.waiter.watchReservation()
-	if c.queues() && !c.params.Fenced {
-		c.waiter.queue.endTurnLocked(c.pauseLeft())
-	}
-	l.mu.Unlock()
-	if isReserved {
-		return true
+	if !c.queues() {
+		return l.pauseEnded, true
 	}
 
-	select {
-	case <-time.After(c.pauseLeft()):
-	case <-ended:
-	case <-c.waiter.wake:
-	case <-ctx.Done():
-		return false
-	case <-l.open.Done():
-		return false
+	if !c.params.Fenced {
+		c.waiter.queue.endTurnLocked(left)
 	}
-	return true
+	return l.pauseEnded, !c.waiter.watchReservation()
 }
 
 // PauseEnded wakes the calls that are pausing. It implements [node.Listener].

@@ -22,6 +22,14 @@ const maxTries = 8
 // duration of its last round. If another semaphore slot appears to be free, the next round tries
 // that slot.
 func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
+	isUrgent := c.resource.ticket != nil
+	if !isUrgent && !c.pause(ctx) {
+		if ctx.Err() == nil {
+			return nil, lockerClosed
+		}
+		return nil, paused.withContext(ctx)
+	}
+
 	first := clock.Now()
 	seen := make(rivals)
 	var held *failure // the last round that another owner won

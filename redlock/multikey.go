@@ -123,6 +123,7 @@ func (c *call) lockOne(ctx context.Context, key string) (*Lease, *failure) {
 	params.MaxHold = 0
 	params.Expires = false
 
+	// The call has paused already, and must not pause again while it holds keys.
 	one := &call{
 		callOptions: &callOptions{op: opLock, params: &params, ending: deleteKeys, waits: true},
 		locker:      c.locker,

@@ -38,12 +38,13 @@ const scriptTime = 40 * time.Millisecond
 // costOf returns a node's time for a command. The calls within a script are free.
 func costOf(cmd string, args []string) time.Duration {
 	isPlainGrant := cmd == "SET" && slices.Contains(args, "nx")
+	isPlainPing := cmd == "SET" && slices.Contains(args, "xx")
 	switch {
 	case strings.HasPrefix(cmd, "EVAL"):
 		return scriptTime
 	case isPlainGrant:
 		return scriptTime / 2
-	case cmd == "PING", cmd == "HELLO":
+	case cmd == "PING", cmd == "HELLO", isPlainPing:
 		return scriptTime / 5
 	}
 	return 0

@@ -33,6 +33,9 @@ const (
 	shortestPause, longestPause = 4, 18
 	// enoughCalm is how many batches in a row must meet no queue for an overload to be over.
 	enoughCalm = 12
+	// enoughForDistance is how many batches of an overload it takes to conclude that the route has become longer. A
+	// queue varies, so the shortest of that many round trips contains little of it.
+	enoughForDistance = 2 * enoughCalm
 	// rememberFor is how many timeouts a delay is remembered. It must exceed longestPause.
 	rememberFor = 24
 )
@@ -47,9 +50,12 @@ type load struct {
 	pause        time.Duration // how long to pause after that batch, if the node has a queue
 	isInDoubt    bool          // only the latest round trip was late, so the cause may have been a stall
 	calmBatches  int           // how many batches in a row have met no queue
+	batches      int           // how many batches of an overload shortestTrip covers
+	shortestTrip time.Duration
 
 	trip            atomic.Int64 // how long the latest round trip took
 	heardAt         atomic.Int64 // when it ended
+	route           atomic.Int64 // see [Node.learnRoute]
 	overloadedUntil atomic.Int64 // see [Node.IsOverloaded]
 	nextGrant       atomic.Int64 // see [Node.NextGrant]
 	patientCalls    atomic.Int32 // see [Node.BePatient]
@@ -70,12 +76,12 @@ func (n *Node) patienceAt(now time.Duration) time.Duration {
 	return min(max(n.distance()+3*n.Delay(), timeout), mostPatience*timeout)
 }
 
-// ClientTimeout is like [Node.Patience] for the commands of [Node.Client].
+// ClientTimeout is like [Node.Patience] for the commands of [Node.Client], but is either the least or the most.
 func (n *Node) ClientTimeout() time.Duration {
-	if n.load.patientCalls.Load() > 0 {
+	if n.load.patientCalls.Load() > 0 || n.Patience() > n.cfg.Timeout {
 		return mostPatience * n.cfg.Timeout
 	}
-	return n.Patience()
+	return n.cfg.Timeout
 }
 
 // BePatient gives the commands of [Node.Client] as much time as on an overloaded node, until done is called.
@@ -105,10 +111,29 @@ func (n *Node) Delay() time.Duration { return n.LastTrip() - n.distance() }
 // distance returns the round-trip time without a queue. It returns 0 if the node has never answered in time, as
 // for a process that starts during an overload.
 func (n *Node) distance() time.Duration {
-	if trip := n.MinRTT(); trip <= n.cfg.Timeout {
+	if trip := max(n.MinRTT(), time.Duration(n.load.route.Load())); trip <= n.cfg.Timeout {
 		return trip
 	}
 	return 0
+}
+
+// learnRoute lets the distance grow during an overload. A route that has become longer would otherwise look like a
+// queue for ever.
+func (n *Node) learnRoute(now time.Duration) {
+	l, trip := &n.load, n.LastTrip()
+	l.route.Store(min(l.route.Load(), int64(trip)))
+	if !n.isOverloadedAt(now) {
+		l.batches = 0
+		return
+	}
+
+	if l.batches == 0 || trip < l.shortestTrip {
+		l.shortestTrip = trip
+	}
+	l.batches = (l.batches + 1) % enoughForDistance
+	if l.batches == 0 {
+		l.route.Store(int64(l.shortestTrip))
+	}
 }
 
 // recordTrip is called whenever data arrives on the connection for requests, so perhaps several times per round trip.
@@ -127,6 +152,11 @@ func (n *Node) recordTrip() {
 // count keys. now is the current time.
 func (s *sender) judgeLoad(now time.Duration, batch []pending, count int) {
 	n, l, timeout := s.node, &s.node.load, s.node.cfg.Timeout
+
+	if !s.transport.wait.answered { // The batch needed no round trip.
+		return
+	}
+	n.learnRoute(now)
 
 	// A full batch is sized to take a quarter of the timeout by itself; see adaptLimit.
 	ownTime := timeout / 4 * time.Duration(min(count, s.limit)) / time.Duration(s.limit)

@@ -52,7 +52,7 @@ func (g *Group) refreshIdleNodes() {
 	}
 
 	// Each process has its own phase, or a fleet that has started together would overload a small node with its pings.
-	period := m.maxInfoAge()
+	period := max(m.maxInfoAge(), time.Millisecond)
 	g.idleTimer.Reset(period - (now.Mono()+g.idlePhase)%period)
 }
 

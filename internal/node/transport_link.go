@@ -235,9 +235,9 @@ func (l *link) transferSlowly(
 		count, err = transfer()
 	}()
 
-	// A node that is known to be slow gets more time, and no candidate adds to its load meanwhile.
+	// A node that is known to be slow gets more time. If it is overloaded, no candidate adds to its load meanwhile.
 	slowAt := deadline.Add(l.patience - cfg.Timeout)
-	if l.patience > cfg.Timeout {
+	if l.node.IsOverloaded() {
 		r.HeadStart = time.Until(slowAt)
 	}
 	r.Replicas = l.wait.candidateReplicas

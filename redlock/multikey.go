@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/quorumlock/quorumlock/internal/protocol"
 	"github.com/quorumlock/quorumlock/internal/timing"
 )
 
@@ -18,7 +19,8 @@ import (
 // of every earlier holder of any of the keys.
 //
 // LockAll accepts 1 to 64 distinct keys, or only one in [Plain] mode, and ignores duplicates. It has the same
-// errors and time limits as Lock. After an error, the caller holds none of the keys.
+// errors and time limits as Lock. After an error, the caller holds none of the keys. Each renewal writes every
+// key, so the nodes' load grows with the number of keys.
 //
 // Calls to LockAll cannot deadlock each other, in whatever order they list the keys. LockAll sorts the keys
 // with [slices.Sort], and while it waits for one, it holds those that come before it. If other code locks one
@@ -63,7 +65,7 @@ func (l *Locker) keySet(keys []string) *resource {
 }
 
 // waitForSet is the strategy of LockAll. It first requests all keys in a single round, which
-// succeeds if they are free. Otherwise it waits for them one at a time.
+// succeeds if they are free. Otherwise it acquires them in parts.
 func (c *call) waitForSet(ctx context.Context) (*Lease, *failure) {
 	for backoff := 5 * time.Millisecond; ; backoff = timing.NextBackoff(backoff, 0, 250*time.Millisecond) {
 		lease, failed := c.requestGrant(ctx, grantOptions{})
@@ -71,7 +73,7 @@ func (c *call) waitForSet(ctx context.Context) (*Lease, *failure) {
 			return lease, failed
 		}
 
-		lease, failed = c.lockOneByOne(ctx)
+		lease, failed = c.lockInParts(ctx, failed)
 		if failed == nil || failed.isFinal() {
 			return lease, failed
 		}
@@ -85,38 +87,59 @@ func (c *call) waitForSet(ctx context.Context) (*Lease, *failure) {
 	}
 }
 
-// lockOneByOne acquires a set of keys, some of which are held. It locks them one at a time in
-// sorted order, so that callers cannot deadlock. It then ends those leases locally, and replaces
-// their owners on the nodes in a single round for the whole set.
-func (c *call) lockOneByOne(ctx context.Context) (*Lease, *failure) {
+// lockInParts acquires a set of keys, some of which are held, as refused shows. It locks them in sorted
+// order, so that callers cannot deadlock. It waits for each key that is held, and takes the keys in between
+// in one round. It then ends those leases locally, and replaces their owners on the nodes in a single round
+// for the whole set.
+func (c *call) lockInParts(ctx context.Context, refused *failure) (*Lease, *failure) {
 	c.yieldAdmission() // The calls that wait for the single keys cannot give up this admission slot.
-	leases := make([]*Lease, 0, len(c.resource.keys))
-	defer func() { // Release the single-key owners wherever the last round did not replace them.
+	var leases []*Lease
+	defer func() { // Release the parts' owners wherever the last round did not replace them.
 		for _, s := range leases {
 			_ = s.release(leaveKeysToCaller) // no-op if the lease has already ended
 			s.deleteLeftKeys()
 		}
 	}()
 
-	for _, key := range c.resource.keys {
-		s, failed := c.lockOne(ctx, key)
-		if failed != nil {
+	// Each step either takes keys from rest, or reduces free, the number of its first keys that may be free.
+	rest := c.resource.keys
+	for free := refused.keysBeforeHeld(rest); len(rest) > 0; {
+		part := rest[:max(free, 1)]
+		s, failed := c.lockPart(ctx, part)
+		switch {
+		case failed == nil:
+			leases = append(leases, s)
+			rest = rest[len(part):]
+			if free == 0 { // That was the held key, and nothing is known about those behind it.
+				free = len(rest)
+			} else {
+				free = 0
+			}
+		case failed.isFinal():
 			return nil, failed
+		default:
+			free = failed.keysBeforeHeld(part)
 		}
-		leases = append(leases, s)
 	}
 
 	var owners strings.Builder
 	for _, s := range leases {
-		// A lost lease is harmless here: the round will simply require its key to be free.
+		// A lost lease is harmless here: the round will simply require its keys to be free.
 		_ = s.release(leaveKeysToCaller)
 		owners.WriteString(s.attempt.owner.ID() + " ")
 	}
 	return c.requestGrant(ctx, grantOptions{mayReplace: owners.String()})
 }
 
-// lockOne waits for one key of the call's set.
-func (c *call) lockOne(ctx context.Context, key string) (*Lease, *failure) {
+// keysBeforeHeld returns the index of the first of keys that a node has refused, or 0 if none has.
+func (f *failure) keysBeforeHeld(keys []string) int {
+	return max(0, slices.IndexFunc(keys, func(key string) bool {
+		return f.nodes(func(r protocol.Reply) bool { return r.Vote == protocol.Refused && r.Key == key }) != 0
+	}))
+}
+
+// lockPart locks some of the keys of the call's set. It waits for a single key, and asks only once for several.
+func (c *call) lockPart(ctx context.Context, keys []string) (*Lease, *failure) {
 	// The caller's limits apply only to the final lease.
 	params := *c.params
 	params.Renew = true
@@ -127,16 +150,22 @@ func (c *call) lockOne(ctx context.Context, key string) (*Lease, *failure) {
 	one := &call{
 		callOptions: &callOptions{op: opLock, params: &params, ending: deleteKeys, waits: true},
 		locker:      c.locker,
-		resource:    oneKey(key),
+		resource:    c.locker.keySet(keys),
 		began:       c.began,
 		reason:      c.reason,
 		lastFailure: c.lastFailure,
 	}
-	if c.record != nil { // The observer is told why the call is waiting, but sees no other events for this key.
+	if c.record != nil { // The observer is told why the call is waiting, but sees no other events for these keys.
 		one.record = &callRecord{ctx: c.record.ctx, observer: &Observer{Waiting: c.record.observer.Waiting}}
 	}
 
-	lease, failed := one.queueUp(ctx)
+	var lease *Lease
+	var failed *failure
+	if len(keys) == 1 {
+		lease, failed = one.queueUp(ctx)
+	} else {
+		lease, failed = one.requestGrant(ctx, grantOptions{})
+	}
 	c.reason = one.reason // Report each reason only once.
 	if failed != nil {
 		return nil, failed
@@ -148,7 +177,7 @@ func (c *call) lockOne(ctx context.Context, key string) (*Lease, *failure) {
 	lease.attempt.mu.Unlock()
 
 	// Keep the last failure, which the call reports if a later step is interrupted. An outage is not
-	// worth reporting, because acquiring this key shows that it is over.
+	// worth reporting, because acquiring these keys shows that it is over.
 	c.lastFailure = one.lastFailure
 	if c.lastFailure != nil && errors.Is(c.lastFailure.cause, ErrNoQuorum) {
 		c.lastFailure = nil

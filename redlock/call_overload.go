@@ -89,7 +89,8 @@ func (c *call) beginPause(left time.Duration) (ended <-chan struct{}, isNeeded b
 	if !c.params.Fenced {
 		c.waiter.queue.endTurnLocked(left)
 	}
-	return l.pauseEnded, !c.waiter.watchReservation()
+	isServed := c.waiter.handed != nil // Another round has won it a semaphore's slot.
+	return l.pauseEnded, !isServed && !c.waiter.watchReservation()
 }
 
 // PauseEnded wakes the calls that are pausing. It implements [node.Listener].

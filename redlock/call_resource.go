@@ -15,7 +15,9 @@ type resource struct {
 	invalid error    // non-nil if the resource cannot be locked
 	reads   bool     // whether this is a read lock; if so, there is exactly one key
 
-	semaphore *Semaphore // nil for keys, and for a resumed slot
+	claimed   bool       // guarded by the attempt's mu; the slot counts in [slotEntry.claims]
+	guessed   bool       // the slot appeared to be taken when it was claimed
+	semaphore *slotTable // nil for keys, and for a resumed slot
 	slots     int        // the semaphore's limit; 0 for keys
 	slot      int        // the slot's index
 

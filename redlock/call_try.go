@@ -11,8 +11,12 @@ import (
 	"github.com/quorumlock/quorumlock/quorum"
 )
 
-// maxTries is the maximum number of rounds that tryAcquire runs.
-const maxTries = 8
+// tryAcquire gives up after maxSplits split votes, or maxTries rounds in all. The other rounds are a semaphore's,
+// whose callers compete for the last free slots, and fill only about half of them in each round.
+const (
+	maxSplits = 8
+	maxTries  = 64
+)
 
 // tryAcquire is the strategy of non-blocking calls. It retries only until it is clear whether this
 // client or another one has the resource.
@@ -38,7 +42,7 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 		permitDeadline: time.Now().Add(c.locker.cfg.NodeTimeout),
 	}
 
-	for tries := 1; ; tries++ {
+	for tries, splits := 1, 0; ; tries++ {
 		began := clock.Now()
 		lease, failed := c.requestGrant(ctx, options)
 		if failed == overloaded && held != nil { // The retry was never sent, so the earlier answer stands.
@@ -55,14 +59,19 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 		backoff := time.Duration(0)
 		undoTime := 100*time.Millisecond + 2*took
 		isSplit := seen.observe(now, failed, undoTime)
-		if isSplit {
+		budget := c.retryBudget
+		switch {
+		case failed.otherSlot: // The call's time limit is all that should keep it from a free slot.
+			budget = max(budget, c.slowLimit/2)
+		case isSplit:
+			splits++
 			// The lower bound spreads out the retries after a very fast round, and rand.N panics on 0.
-			backoff = rand.N(max(took<<min(tries, 3), time.Millisecond))
-		} else if !failed.otherSlot { // Another owner has won, and there is no other slot to try.
+			backoff = rand.N(max(took<<min(splits, 3), time.Millisecond))
+		default: // Another owner has won.
 			return nil, failed
 		}
 
-		if tries == maxTries || now.Sub(first)+backoff > c.retryBudget {
+		if splits == maxSplits || tries == maxTries || now.Sub(first)+backoff > budget {
 			return nil, failed
 		}
 		if failed := c.backOff(ctx, backoff, failed); failed != nil {

@@ -8,13 +8,14 @@ import (
 	"time"
 
 	"github.com/quorumlock/quorumlock/clock"
+	"github.com/quorumlock/quorumlock/internal/node"
 	"github.com/quorumlock/quorumlock/internal/node/schema"
 	"github.com/quorumlock/quorumlock/internal/protocol"
 )
 
 // localQueue is a FIFO queue of the callers in this process that are waiting for one resource. Only
-// the first of them, the acquirer, contacts the nodes. Unlock may also pass its lease directly to a
-// waiter; see handOff. All fields are guarded by the core's mu.
+// the first of them, the acquirer, contacts the nodes, except for a semaphore; see wait_slots.go. Unlock may also
+// pass its lease directly to a waiter; see handOff. All fields are guarded by the core's mu.
 //
 // Each waiter runs a loop in its own goroutine, performing the step that [waiter.next] returns.
 // Code that modifies the queue never acts on a waiter's behalf. It only wakes the acquirer, which
@@ -26,6 +27,7 @@ type localQueue struct {
 	name        string // key in core.queues
 	waiters     waiterList
 	leases      int32 // number of live leases acquired through this queue
+	rounds      int32 // number of waiters that are asking the nodes
 	multiHolder bool  // semaphores and readers: a local lease does not block the next waiter
 	// lastFailure is the failure of the acquirer's last round. It is nil until a round fails, and is
 	// reset when a lease is acquired.
@@ -95,6 +97,9 @@ func (w *waiter) run(ctx context.Context) (_ *Lease, failed *failure) {
 
 		case next.ask:
 			lease, failed := c.requestGrant(ctx, grantOptions{})
+			if failed == nil && w.resource.semaphore != nil { // The slot has gone to the first waiter.
+				continue
+			}
 			if failed == nil || failed.isFinal() {
 				return lease, failed
 			}
@@ -127,10 +132,15 @@ func (w *waiter) next() step {
 	var next step
 	if q.acquirer() == w {
 		next.backoff = q.backoff()
-		next.ask = next.backoff == 0
+	}
+	next.ask = q.asker() == w
+	if next.ask {
+		w.asks = true
+		q.rounds++
+	} else {
+		q.wakeAsker() // The acquirer's backoff may just have ended.
 	}
 
-	w.asks = next.ask
 	w.reserved = next.ask && q.isReserved()
 	if !next.ask && w.wake == nil {
 		w.wake = newSignal()
@@ -219,7 +229,14 @@ func (w *waiter) roundFailed(failed *failure) {
 	q.core.mu.Lock()
 	defer q.core.mu.Unlock()
 
-	w.asks = false
+	w.endRound()
+	if q.acquirer() != w { // The acquirer waits for the backoff, or starts the next round.
+		defer q.changed()
+	}
+	if w.handed != nil { // Another round has won this waiter a slot.
+		return
+	}
+
 	w.slotRetries++
 	if failed.otherSlot && w.slotRetries <= maxSlotRetries {
 		return
@@ -247,6 +264,28 @@ func (w *waiter) roundFailed(failed *failure) {
 	q.others.recordFailure(now, failed, q.turns)
 }
 
+// beginRound is called when owner's round is about to be sent. It returns the process's position in the nodes' wait
+// queues, or nil if the round does not join them. The core's mu must be held.
+func (q *localQueue) beginRound(owner *node.Owner) *node.Place {
+	defer q.wakeAsker() // The round has claimed its slot, so the next one can start.
+	switch {
+	case q.others == nil:
+		return nil
+	case q.rounds > 1: // Concurrent rounds would reach the queues in different orders, and split the reservations.
+		q.others.wait.BeginRound()
+		return nil
+	}
+	return q.others.beginRound(owner)
+}
+
+// endRound records that the waiter is no longer asking the nodes, if it was. The core's mu must be held.
+func (w *waiter) endRound() {
+	if w.asks {
+		w.asks = false
+		w.queue.rounds--
+	}
+}
+
 // leave removes the waiter from its queue when the call has to give up, and returns the failure to
 // report. failed is the failure of the round that just ended, if any. If a handoff arrived first,
 // leave returns nil, and the caller must take the lease.
@@ -256,11 +295,14 @@ func (w *waiter) leave(ctx context.Context, failed *failure) *failure {
 
 	q.core.mu.Lock()
 	if w.handed != nil {
+		w.endRound()
+		q.changed()
 		q.core.mu.Unlock()
 		return nil
 	}
 	blocked := q.core.limiter.whyBlocked()
 	why := q.waitReason(w, blocked)
+	w.endRound()
 	q.remove(w)
 	q.core.mu.Unlock()
 
@@ -282,6 +324,29 @@ func (q *localQueue) acquirer() *waiter {
 		return nil
 	}
 	return q.waiters.first
+}
+
+// asker returns the waiter that may start a round now, or nil.
+func (q *localQueue) asker() *waiter {
+	first := q.acquirer()
+	switch {
+	case first == nil || q.backoff() > 0:
+		return nil
+	case q.rounds == 0:
+		return first
+	case first.resource.semaphore != nil:
+		return q.nextSlotAsker()
+	}
+	return nil
+}
+
+func (q *localQueue) wakeAsker() {
+	if q.rounds == 0 { // The asker is the acquirer, which has its own timer.
+		return
+	}
+	if w := q.asker(); w != nil {
+		w.wake.notify()
+	}
 }
 
 // backoff returns how long the acquirer must wait before its next round, or 0 if it may start now.
@@ -313,6 +378,7 @@ func (q *localQueue) changed() {
 		w.wake.notify()
 	}
 	if !q.waiters.isEmpty() {
+		q.wakeAsker()
 		return
 	}
 
@@ -322,7 +388,7 @@ func (q *localQueue) changed() {
 	}
 
 	isRegistered := q.core.queues[q.name] == q // Never delete a newer queue for the same key.
-	if q.leases == 0 && isRegistered {
+	if q.leases == 0 && q.rounds == 0 && isRegistered {
 		delete(q.core.queues, q.name)
 		if q.turns != nil {
 			q.pauseTurnLocked()
@@ -331,11 +397,13 @@ func (q *localQueue) changed() {
 }
 
 // leaseBegan records that w has acquired a lease, and must be paired with a call to leaseEnded. The
-// next waiter proceeds immediately only if the queue is multiHolder. a.mu must be held.
-func (q *localQueue) leaseBegan(now clock.Instant, w *waiter, a *attempt) {
+// next waiter proceeds immediately only if the queue is multiHolder. leaseBegan reports false if the lease is a
+// semaphore's slot that nobody needs any more. a.mu must be held.
+func (q *localQueue) leaseBegan(now clock.Instant, w *waiter, a *attempt) (isNeeded bool) {
 	q.core.mu.Lock()
 	defer q.core.mu.Unlock()
 
+	w.endRound()
 	q.leases++
 	if q.lastFailure != nil && errors.Is(q.lastFailure.cause, ErrHeld) {
 		q.lastHeld = now.Mono() // The other waiters still need a reason when lastFailure is gone.
@@ -355,10 +423,14 @@ func (q *localQueue) leaseBegan(now clock.Instant, w *waiter, a *attempt) {
 		}
 	}
 
+	if w.resource.semaphore != nil {
+		return q.passSlot(w, a)
+	}
 	q.remove(w)
 	if w.resource.reads {
 		q.shareLease(a)
 	}
+	return true
 }
 
 // leaseEnded records that a lease has ended, which allows the next waiter to contact the nodes.
@@ -396,10 +468,15 @@ func (q *localQueue) handOff(a *attempt, now clock.Instant) *Lease {
 // hand removes w from the queue, gives it a new Lease on a, and returns that Lease. a.mu must be
 // held.
 func (q *localQueue) hand(w *waiter, a *attempt) *Lease {
-	w.handed = &Lease{attempt: a, record: w.record, quiet: w.quiet, fence: a.fence(), handoff: true}
+	q.give(w, &Lease{attempt: a, record: w.record, quiet: w.quiet, fence: a.fence(), handoff: true})
+	return w.handed
+}
+
+// give removes w from the queue, and wakes it to take lease.
+func (q *localQueue) give(w *waiter, lease *Lease) {
+	w.handed = lease
 	q.remove(w)
 	w.wake.notify()
-	return w.handed
 }
 
 // waitReason returns the reason that w is waiting, which is the first of the following that
@@ -426,7 +503,7 @@ func (q *localQueue) waitReason(w *waiter, blocked *failure) *failure {
 	}
 
 	// A reader never waits for other readers in this process.
-	waitsBehindLease := q.leases > 0 && w != acquirer
+	waitsBehindLease := q.leases > 0 && w != acquirer && !w.asks
 	wasHeldMeanwhile := q.lastHeld > w.began.Mono()
 	isHeldHere := !w.resource.reads && (waitsBehindLease || wasHeldMeanwhile)
 	if isHeldHere {

@@ -1,11 +1,11 @@
--- scan: scans one page of keys, and replies the locks among them. It changes nothing.
+-- scan: scans a few pages of keys, and replies the locks among them. It changes nothing.
 --
 -- KEYS   none
 -- ARGV   the cursor; how many keys a page has; what the names of locks begin with; the restart
 --        wait in ms
 --
--- Replies {cursor, count, unreadable, key, value, left, ...}: the next cursor; how many keys it has
--- scanned; a key that the Redis user may not read, or ''; and then each lock, with the ms that it
+-- Replies {cursor, count, unreadable, key, value, left, ...}: the next cursor; about how many keys it
+-- has scanned; a key that the Redis user may not read, or ''; and then each lock, with the ms that it
 -- has left.
 --
 -- Rule: the value is '' unless it is ours or a UUID, because other programs' values may be secret.
@@ -23,8 +23,22 @@ local function wanted(key)
   return of_caller and begins(key, prefix)
 end
 
-local page = scan_strings(cursor, page_size)
-local reply = {page[1], #page[2], ''}
+-- The server skips a key that does not match much faster than this script can inspect one. The
+-- script therefore continues for up to ten pages, until it has about one page of keys to inspect.
+local pattern = prefix == '' and '*' or '*' .. string.gsub(prefix, '[%*%?%[%]\\]', '\\%0') .. '*'
+local keys, scanned = {}, 0
+for _ = 1, prefix == '' and 1 or 10 do
+  local page = scan_strings(cursor, pattern, page_size)
+  cursor = page[1]
+  scanned = scanned + (prefix == '' and #page[2] or page_size)
+  for _, key in ipairs(page[2]) do
+    keys[#keys + 1] = key
+  end
+  if cursor == '0' or #keys >= page_size / 2 then
+    break
+  end
+end
+local reply = {cursor, scanned, ''}
 
 -- add_if_lock returns an error if the scan cannot continue.
 local function add_if_lock(key)
@@ -47,7 +61,7 @@ local function add_if_lock(key)
   end
 end
 
-for _, key in ipairs(page[2]) do
+for _, key in ipairs(keys) do
   local failure = wanted(key) and add_if_lock(key)
   if failure then
     return failure

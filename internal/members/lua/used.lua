@@ -23,7 +23,7 @@ local function has_our_owner(key)
   return type(value) == 'string' and #value == 36 and string.find(value, '^%x+%-%x+%-8%x+%-%x+%-%x+$') ~= nil
 end
 
-local page = scan_strings(cursor, 1000)
+local page = scan_strings(cursor, '*', 1000)
 for _, key in ipairs(page[2]) do
   local internal = begins(key, own_prefix) and not begins(key, slot_prefix)
   if key ~= '' and not internal then

@@ -28,8 +28,8 @@ local KEYS, ARGV, redis = (function(prefix, given, server)
         return call(unpack({name, first}))
       elseif name == 'PUBSUB' then -- a subcommand, and then a channel
         return call(name, first, prefix .. (...))
-      elseif name == 'SCAN' then
-        local page = call(name, first, 'MATCH', prefix .. '*', ...)
+      elseif name == 'SCAN' then -- a cursor, and then MATCH and a pattern
+        local page = call(name, first, 'MATCH', prefix .. select(2, ...), select(3, ...))
         for i, key in ipairs(page[2] or {}) do -- an error has no keys
           page[2][i] = string.sub(key, #prefix + 1)
         end

@@ -41,6 +41,9 @@ func TestCounter(t *testing.T) {
 		instances.Go(func() {
 			for i := range 20 {
 				lease, err := locker.Lock(ctx, "counter")
+				if err != nil {
+					t.Log(err)
+				}
 				if err != nil || i == 10 && os.Getenv("BUG") == "forgets-unlock" {
 					return
 				}
@@ -57,6 +60,11 @@ func TestCounter(t *testing.T) {
 		t.Error("updates were lost")
 	}
 }`})
+}
+
+// readPage returns a page's HTML, without the markup that keeps a flag on one line.
+func readPage(t *testing.T, path string) string {
+	return strings.NewReplacer("<code>", "", "</code>", "").Replace(read(t, path))
 }
 
 // The manual's first command passes a correct service with a short test.
@@ -167,7 +175,7 @@ func TestOnChaos(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer locker.Close()
-	locker.Do(t.Context(), "real", func(context.Context, *redlock.Lease) error { time.Sleep(2 * time.Second); return nil })
+	locker.Do(t.Context(), "real", func(context.Context, *redlock.Lease) error { time.Sleep(4 * time.Second); return nil })
 }`})
 	r := startChaos(t, dir, "redlock chaos no-faults --nodes embedded:1 -- env A=b go -C . test -vet=off -count=1 ./...")
 	r.wantExit(exitUnknown, `Work on "real" outlived its lease (1 warning`)
@@ -197,7 +205,7 @@ func TestChaosRepeatsAFailedBaseline(t *testing.T) {
 	var result audit.Report
 	testutil.Must(t, json.Unmarshal([]byte(r.await(`{"verdict"`)), &result))
 	r.wantExit(exitFail, "fails without faults")
-	if page := read(t, dir+"/latest/no-faults/index.html"); !strings.Contains(page, result.Baseline.Command) {
+	if page := readPage(t, dir+"/latest/no-faults/index.html"); !strings.Contains(page, result.Baseline.Command) {
 		t.Errorf("the run's page does not show the command %q", result.Baseline.Command)
 	}
 
@@ -451,7 +459,7 @@ func TestChaosSkipsUnlockedAccess(t *testing.T) {
 	dir := writeFiles(t, map[string]string{"check.sh": "#!/bin/sh\necho >>runs\necho 'ERROR " + unlocked + "'\nredlock run k -- sleep 3\n"})
 	wantOnPage := func(page, text string) {
 		t.Helper()
-		if got := read(t, dir+"/latest/"+page); !strings.Contains(got, html.EscapeString(text)) || strings.Contains(got, "<k>") {
+		if got := readPage(t, dir+"/latest/"+page); !strings.Contains(got, html.EscapeString(text)) || strings.Contains(got, "<k>") {
 			t.Errorf("got no %q, or an unescaped key, in %s:\n%s", text, page, got)
 		}
 	}

@@ -56,9 +56,15 @@ func startCrowd(t *testing.T, s lockSetup, count int) *crowd {
 	nodes := startNodes(t, s.nodes)
 	for _, n := range nodes {
 		var cpu memory.CPU
+		var servedAt sync.Map // by connection
 		n.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
 			if work := costOf(cmd, args); work > 0 && isSlow.Load() {
-				time.Sleep(cpu.Queue(work))
+				wait := cpu.Queue(work)
+				if at, _ := servedAt.Load(c); at == time.Now() { // A server runs a whole pipeline in one turn.
+					wait = work
+				}
+				time.Sleep(wait)
+				servedAt.Store(c, time.Now())
 			}
 			return n.Answer(c, cmd, args...)
 		})

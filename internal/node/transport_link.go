@@ -235,9 +235,11 @@ func (l *link) transferSlowly(
 		count, err = transfer()
 	}()
 
-	// A node that is known to be slow gets more time. If it is overloaded, no candidate adds to its load meanwhile.
+	// A node that is known to be slow gets more time, and no candidate adds to its load meanwhile. But a reply that
+	// trickles in points to the connection, unless the node is overloaded.
+	isTrickling := l.node.load.heardAt.Load() > l.node.askedAt.Load() && !l.node.IsOverloaded()
 	slowAt := deadline.Add(l.patience - cfg.Timeout)
-	if l.node.IsOverloaded() {
+	if l.patience > cfg.Timeout && !isTrickling {
 		r.HeadStart = time.Until(slowAt)
 	}
 	r.Replicas = l.wait.candidateReplicas

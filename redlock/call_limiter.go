@@ -170,6 +170,13 @@ func (l *concurrencyLimiter) await(ctx context.Context, c *call, options grantOp
 	return why == nil, why
 }
 
+// hasOutage reports whether no majority is granting locks.
+func (l *concurrencyLimiter) hasOutage() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.outage != nil
+}
+
 // tryPermit takes a permit, and reports false if that would mean waiting.
 func (l *concurrencyLimiter) tryPermit() bool {
 	l.mu.Lock()

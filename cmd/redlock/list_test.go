@@ -30,8 +30,8 @@ func TestListShowsProgress(t *testing.T) {
 		slow.Server().SetPreHook(func(c *server.Peer, cmd string, args ...string) bool {
 			switch {
 			case cmd == "DBSIZE":
-				c.WriteInt(50)
-			case cmd == "SCAN" && pages < 49:
+				c.WriteInt(1000)
+			case cmd == "SCAN" && pages < 999:
 				pages++
 				c.WriteLen(2)
 				c.WriteBulk("1")
@@ -42,7 +42,7 @@ func TestListShowsProgress(t *testing.T) {
 			return true
 		})
 		o := w.run("list")
-		w.expect(o, exitPass, "locks: 1", "redlock: list: scanning for locks: ", " of 50 keys")
+		w.expect(o, exitPass, "locks: 1", "redlock: list: scanning for locks: ", " of 1,000 keys")
 		if count := strings.Count(o.stderr, "\n"); count < 2 || count > 6 {
 			w.Errorf("got %d lines in at most 6 s: %s", count, o.stderr)
 		}

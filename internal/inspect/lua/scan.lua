@@ -1,15 +1,14 @@
 -- scan: scans a few pages of keys, and replies the locks among them. It changes nothing.
 --
 -- KEYS   none
--- ARGV   the cursor; how many keys a page has; what the names of locks begin with; the restart
---        wait in ms
+-- ARGV   the cursor; what the names of locks begin with; the restart wait in ms
 --
 -- Replies {cursor, count, unreadable, key, value, left, ...}: the next cursor; about how many keys it
 -- has scanned; a key that the Redis user may not read, or ''; and then each lock, with the ms that it
 -- has left.
 --
 -- Rule: the value is '' unless it is ours or a UUID, because other programs' values may be secret.
-local cursor, page_size, prefix, restart_wait = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4])
+local cursor, prefix, restart_wait = ARGV[1], ARGV[2], tonumber(ARGV[3])
 
 local function begins(text, with) return string.sub(text, 1, #with) == with end
 
@@ -23,34 +22,25 @@ local function wanted(key)
   return of_caller and begins(key, prefix)
 end
 
--- The server skips a key that does not match much faster than this script can inspect one. The
--- script therefore continues for up to ten pages, until it has about one page of keys to inspect.
-local pattern = prefix == '' and '*' or '*' .. string.gsub(prefix, '[%*%?%[%]\\]', '\\%0') .. '*'
-local keys, scanned = {}, 0
-for _ = 1, prefix == '' and 1 or 10 do
-  local page = scan_strings(cursor, pattern, page_size)
-  cursor = page[1]
-  scanned = scanned + (prefix == '' and #page[2] or page_size)
-  for _, key in ipairs(page[2]) do
-    keys[#keys + 1] = key
-  end
-  if cursor == '0' or #keys >= page_size / 2 then
-    break
-  end
-end
-local reply = {cursor, scanned, ''}
+-- A script blocks the server, so this one stops after a fixed amount of work. The costs are about
+-- those in microseconds: to scan a key, to look up its expiry, and to read its value.
+local budget, scan_cost, expiry_cost, value_cost = 4400, 1, 2, 3
+local page_size, spent = 200, 0
+local reply = {cursor, 0, ''}
 
 -- add_if_lock returns an error if the scan cannot continue.
 local function add_if_lock(key)
   -- PTTL comes first: it does not count as a use of the key, by which a cache decides what to
   -- evict.
   local left = redis.pcall('PTTL', key)
+  spent = spent + expiry_cost
   if type(left) == 'number' and left < 0 then
     return
   elseif type(left) == 'table' and string.find(left.err, 'undeclared') then
     return left -- This server lets a script read none of the keys that it finds.
   end
   local value = type(left) == 'number' and beginning(key)
+  spent = spent + value_cost
   if type(value) ~= 'string' then
     reply[3] = key
   elseif is_lock(value, left, restart_wait) then
@@ -61,10 +51,18 @@ local function add_if_lock(key)
   end
 end
 
-for _, key in ipairs(keys) do
-  local failure = wanted(key) and add_if_lock(key)
-  if failure then
-    return failure
+local pattern = prefix == '' and '*' or '*' .. string.gsub(prefix, '[%*%?%[%]\\]', '\\%0') .. '*'
+repeat
+  local page = scan_strings(reply[1], pattern, page_size)
+  reply[1] = page[1]
+  reply[2] = reply[2] + (prefix == '' and #page[2] or page_size)
+  spent = spent + scan_cost * page_size
+
+  for _, key in ipairs(page[2]) do
+    local failure = wanted(key) and add_if_lock(key)
+    if failure then
+      return failure
+    end
   end
-end
+until reply[1] == '0' or spent >= budget
 return reply

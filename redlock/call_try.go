@@ -22,7 +22,7 @@ const (
 // client or another one has the resource.
 //
 // Clients that try simultaneously can split the vote, so that none of them gets a majority. As the
-// Redlock specification recommends, each then backs off for a random time, here up to 8 times the
+// Redlock specification recommends, each then backs off for a random time, here 1 to 8 times the
 // duration of its last round. If another semaphore slot appears to be free, the next round tries
 // that slot.
 func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
@@ -59,25 +59,32 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 		backoff := time.Duration(0)
 		undoTime := 100*time.Millisecond + 2*took
 		isSplit := seen.observe(now, failed, undoTime)
-		budget := c.retryBudget
 		switch {
-		case failed.otherSlot: // The call's time limit is all that should keep it from a free slot.
-			budget = max(budget, c.slowLimit/2)
+		case failed.otherSlot:
 		case isSplit:
 			splits++
-			// The lower bound spreads out the retries after a very fast round, and rand.N panics on 0.
-			backoff = rand.N(max(took<<min(splits, 3), time.Millisecond))
+			backoff = splitBackoff(took, splits)
 		default: // Another owner has won.
 			return nil, failed
 		}
 
-		if splits == maxSplits || tries == maxTries || now.Sub(first)+backoff > budget {
+		if splits == maxSplits || tries == maxTries || now.Sub(first)+backoff > c.retryBudget {
 			return nil, failed
 		}
 		if failed := c.backOff(ctx, backoff, failed); failed != nil {
 			return nil, failed
 		}
 	}
+}
+
+// splitBackoff returns how long to wait after a call's latest split vote, whose round lasted for took.
+//
+// The random part begins once the round has been undone. Every retry before that would wait for the undo, so they
+// would all leave together, and split the vote again. The slowest of ten processes then needs 17 round trips, not 4.
+func splitBackoff(took time.Duration, splits int) time.Duration {
+	longest := took << min(splits, 3)
+	// The lower bound spreads out the retries after a very fast round, and rand.N panics on 0.
+	return took + rand.N(max(longest-took, time.Millisecond))
 }
 
 // rivals tracks the competing owners that the nodes have reported during one call.

@@ -93,21 +93,20 @@ func isSharded(ctx context.Context, client *redis.Client, keys ...string) bool {
 
 	// If the marker is refused, its shard may be down. The scripts then still get different results.
 	marker := schema.NoKey + rand.Text()
-	err := client.Set(ctx, marker, 1, time.Minute).Err()
-	if err != nil && !nodeerr.IsServerError(err) {
-		return false
-	}
-	defer client.Del(ctx, marker)
+	pipe := client.Pipeline()
+	pipe.Set(ctx, marker, 1, time.Minute)
 
 	routes := slices.Clone(keys)
 	for range shardProbes {
 		routes = append(routes, schema.NoKey+rand.Text())
 	}
-	pipe := client.Pipeline()
+	var probes []redis.Cmder
 	for _, route := range slices.Concat([]string{marker}, routes, []string{marker}) {
-		pipe.Eval(ctx, "return redis.call('GET', KEYS[2])", []string{route, marker})
+		probes = append(probes, pipe.Eval(ctx, "return redis.call('GET', KEYS[2])", []string{route, marker}))
 	}
-	probes, _ := pipe.Exec(ctx) // Each probe has its own error.
+
+	pipe.Del(ctx, marker)
+	_, _ = pipe.Exec(ctx) // Each probe has its own error.
 	return probesDiffer(probes)
 }
 

@@ -2,6 +2,7 @@ package runner
 
 import (
 	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"syscall"
@@ -65,5 +66,34 @@ func TestWatchdogStartsWhileFilesAreClosed(t *testing.T) {
 	<-w.ended
 	if w.code != 7 {
 		t.Errorf("got the exit code %d, want the command's 7", w.code)
+	}
+}
+
+// SIGKILL can be due just as the watchdog starts the --stop command, as when a grace period is cut short. The
+// test repeats that race. It is not parallel, because this process kills the orphans of its watchdogs.
+func TestKillAsTheStopCommandStarts(t *testing.T) {
+	testutil.Long(t)
+	for round := range 100 {
+		file := filepath.Join(t.TempDir(), "job")
+		script := `trap '' TERM; setsid sh -c 'echo $$ >"$0"; exec sleep 600' ` + quote(file) + "; true"
+		r := &run{Spec: Spec{Argv: []string{"sh", "-c", script}, Signal: unix.SIGTERM, Stop: "true"}}
+		w, err := r.startWatchdog("/bin/sh", os.Environ(), order{})
+		testutil.Must(t, err)
+		job := pidIn(t, file)
+
+		w.send(order{Ask: machineNow()})
+		for start := time.Now(); time.Since(start) < time.Duration(round)*10*time.Microsecond; { // A sleep is too coarse.
+		}
+		w.kill()
+
+		select {
+		case <-w.ended:
+		case <-time.After(10 * killTime):
+			w.signal(unix.SIGKILL)
+		}
+		checkGone(t, job)
+		if t.Failed() {
+			return
+		}
 	}
 }

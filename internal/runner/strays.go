@@ -81,8 +81,9 @@ func (g *guard) record(d delivery) delivery {
 	return d
 }
 
-// tellSteps passes a signal on to the steps that the command was running under timeout(1). That leaves the group
-// without its parent's knowledge, and a shell runs no trap until it has exited.
+// tellSteps passes a signal on to the processes whose parents would otherwise wait for them forever. A step under
+// timeout(1) leaves the group without its parent's knowledge, and a shell runs no trap until it has exited.
+// su blocks the signals for reloading, so it neither exits nor passes them on to its child.
 func (g *guard) tellSteps(d delivery) {
 	time.AfterFunc(passTime, func() { // A script must get the signal first, or it would start its next step.
 		g.mu.Lock()
@@ -93,7 +94,9 @@ func (g *guard) tellSteps(d delivery) {
 		for _, p := range all {
 			parentGroup, _ := unix.Getpgid(p.parent)
 			isStep := p.name == "timeout" && p.group != own && parentGroup == own
-			if isStep && slices.ContainsFunc(d.present, func(old descendant) bool { return old.pid == p.pid }) {
+			isBlocked := isReload(d.signal) && swallowsReloads(p.parent)
+			wasPresent := slices.ContainsFunc(d.present, func(old descendant) bool { return old.pid == p.pid })
+			if (isStep || isBlocked) && wasPresent {
 				g.tellGroup(d, p.group, all)
 			}
 		}
@@ -118,10 +121,10 @@ func (g *guard) tellOrphans() {
 		return
 	}
 
+	g.tellSteps(d) // An orphan may be waiting for one, if another process sent the signal to the group alone.
 	all := g.family.list(os.Getpid())
 	for _, p := range all {
-		isAbandoned := p.parent == os.Getpid() || (isReload(d.signal) && swallowsReloads(p.parent))
-		if isAbandoned && !d.isTold(p) {
+		if p.parent == os.Getpid() && !d.isTold(p) {
 			g.tellGroup(d, p.group, all)
 		}
 	}

@@ -335,7 +335,10 @@ func main() {
 			all.Go(func() {
 				for ; ; time.Sleep(100 * time.Millisecond) {
 					if err := l.Do(context.Background(), key, work); err != nil {
-						if log.Print(err); os.Getenv("BUG") == "quits" {
+						if os.Getenv("ERRORS") != "hide" {
+							log.Print(err)
+						}
+						if os.Getenv("BUG") == "quits" {
 							return
 						}
 					}
@@ -373,6 +376,7 @@ func TestChaosAuditRemedies(t *testing.T) {
 		"a lonely key":   {"stale-holder", "LONELY=1", "pass --key", "--key 'orders/*'", "", exitPass, "pass storage rejects a stale holder ("},
 		"a brief run":    {"kill-minority", "FOR=0s WORK=0s LINGER=5s", "lock for longer", "", "FOR=10s LINGER=0s", exitPass, "pass requests survive"},
 		"a worker quits": {"kill-majority", "FOR=10s WAIT=1s BUG=quits LINGER=30s", "stops at a lock error", "", "BUG= FOR=35s LINGER=0s", exitPass, "pass the command handles"},
+		"an early exit":  {"kill-majority", "FOR=4s WAIT=1s ERRORS=hide", "print the error", "", "FOR=35s ERRORS=", exitPass, "pass the command handles an outage"},
 		"a long wait":    {"kill-majority", "WAIT=90s", "MaxWait of 20s", "", "WAIT=20s FOR=35s", exitPass, "pass the command handles an outage"},
 		"no log":         {"isolated-holder", "WORK=4s LOG=discard", "library's log", "", "LOG=", exitPass, "pass work stops"},
 		"a hidden bug":   {"isolated-holder", "WORK=4s LOG=discard BUG=deaf", "library's log", "", "LOG=", exitFail, "outlived its lease"},

@@ -73,7 +73,7 @@ func TestWatchdogStartsWhileFilesAreClosed(t *testing.T) {
 // test repeats that race. It is not parallel, because this process kills the orphans of its watchdogs.
 func TestKillAsTheStopCommandStarts(t *testing.T) {
 	testutil.Long(t)
-	for round := range 100 {
+	for round := range 300 {
 		file := filepath.Join(t.TempDir(), "job")
 		script := `trap '' TERM; setsid sh -c 'echo $$ >"$0"; exec sleep 600' ` + quote(file) + "; true"
 		r := &run{Spec: Spec{Argv: []string{"sh", "-c", script}, Signal: unix.SIGTERM, Stop: "true"}}
@@ -82,7 +82,7 @@ func TestKillAsTheStopCommandStarts(t *testing.T) {
 		job := pidIn(t, file)
 
 		w.send(order{Ask: machineNow()})
-		for start := time.Now(); time.Since(start) < time.Duration(round)*10*time.Microsecond; { // A sleep is too coarse.
+		for start := time.Now(); time.Since(start) < time.Duration(round%100)*10*time.Microsecond; { // A sleep is too coarse.
 		}
 		w.kill()
 

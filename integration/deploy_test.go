@@ -345,6 +345,9 @@ func (s *site) placeInCluster(zone, port int) *machine {
 	m := s.place(zone, port)
 	bus := newMachineAt(s, m.host, "") // The default cluster bus port is 10000 higher, where other tests' servers listen.
 	m.ownConf = firstBlock(s.t, clusterPage, "conf") + m.ownConf + fmt.Sprintln("cluster-port", bus.port)
+	if slices.Contains(testutil.ClusterMode(s.t), "--cluster-bus-port-protected-mode") { // The page says so for Redis 8.12.
+		m.ownConf += "cluster-bus-port-protected-mode no\n"
+	}
 	return m
 }
 

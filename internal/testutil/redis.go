@@ -5,6 +5,8 @@ import (
 	"os/exec"
 	"regexp"
 	"testing"
+
+	"github.com/redis/go-redis/v9"
 )
 
 var redisIsListening = regexp.MustCompile(`(?i)ready to accept connections|Sentinel ID is`)
@@ -38,4 +40,25 @@ func StartRedis(t testing.TB, args ...string) *os.Process {
 		return redisIsListening.MatchString(log.String())
 	})
 	return server.Process
+}
+
+// ClusterMode returns the arguments that start the installed redis-server in cluster mode. It skips the test if that
+// server is missing or too old.
+func ClusterMode(t testing.TB) []string {
+	t.Helper()
+	if _, err := exec.LookPath("redis-server"); err != nil {
+		t.Skip(err)
+	}
+	port := FreePort(t)
+	StartRedis(t, "--bind", "127.0.0.1", "--port", port, "--save", "", "--dir", t.TempDir())
+	settings := Client(t, &redis.Options{Addr: "127.0.0.1:" + port}).ConfigGet(t.Context(), "cluster-*").Val()
+	if settings["cluster-port"] == "" {
+		t.Skip("before Redis 7, a cluster cannot choose the port of its bus")
+	}
+
+	args := []string{"--cluster-enabled", "yes"}
+	if settings["cluster-bus-port-protected-mode"] != "" { // Redis 8.12 does not start otherwise, unless its bus uses TLS.
+		args = append(args, "--cluster-bus-port-protected-mode", "no")
+	}
+	return args
 }

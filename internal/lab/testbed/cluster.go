@@ -32,7 +32,12 @@ func (s Spec) clusterSize() int {
 
 // cluster starts a Redis Cluster, and returns its shards in the order of the nodes.
 func (b builder) cluster(ctx context.Context) (shards []*shard, err error) {
-	servers, err := b.startServers(ctx, b.spec.clusterSize(), clusterConf, withBus)
+	waiver, err := b.waiveBusProtection(ctx)
+	if err != nil {
+		return nil, err
+	}
+	complete := func(s *Server, conf string) (string, error) { return withBus(s, conf+waiver) }
+	servers, err := b.startServers(ctx, b.spec.clusterSize(), clusterConf, complete)
 	if err != nil {
 		return nil, err
 	}
@@ -58,6 +63,25 @@ func (b builder) cluster(ctx context.Context) (shards []*shard, err error) {
 		}
 	}
 	return shards, nil
+}
+
+// waiveBusProtection returns the configuration line that allows a cluster bus without TLS, as ours on the loopback
+// interface is. Redis 8.12 does not start without that line, and earlier versions do not start with it.
+func (b builder) waiveBusProtection(ctx context.Context) (line string, err error) {
+	const setting = "cluster-bus-port-protected-mode"
+	sample, err := startNode(ctx, 0, Spec{Kind: b.spec.Kind}, func(port int) (backend, error) { return b.newBackend(port, setup{}) })
+	if err != nil {
+		return "", err
+	}
+
+	err = sample.ask(ctx, "read the settings of", func(client *redis.Client) error {
+		found, err := client.ConfigGet(ctx, setting).Result()
+		if len(found) > 0 {
+			line = setting + " no\n"
+		}
+		return err
+	})
+	return line, errors.Join(err, sample.close())
 }
 
 // withBus adds a free port for the cluster bus to a server's configuration.

@@ -29,6 +29,10 @@ const (
 // command.
 var terminationSignals = []os.Signal{unix.SIGHUP, unix.SIGINT, unix.SIGTERM}
 
+// ttySignals are the signals that a terminal sends. They don't end the wait for a --stop command, because
+// neither a repeated ^C nor a dropped ssh session may let the next holder start beside the work.
+var ttySignals = []os.Signal{unix.SIGHUP, unix.SIGINT, unix.SIGQUIT}
+
 // exitCode returns a process's exit code, or -N if it was killed by signal N.
 func exitCode(status syscall.WaitStatus) int {
 	if status.Signaled() {

@@ -99,6 +99,7 @@ func newHelp(root *cobra.Command) *cobra.Command {
 }
 
 func printPage(cmd *cobra.Command, _ []string) {
+	cmd.InitDefaultHelpFlag() // Some pages have no other flag, and cobra adds it only to the subcommand that it runs.
 	text := cmp.Or(cmd.Long, page(cmd.Name()))
 	if !strings.Contains(text, flagsMark) { // a subcommand without a page, such as cobra's own
 		fmt.Fprintf(cmd.OutOrStdout(), "%s.\n\n%s", cmd.Short, cmd.UsageString())

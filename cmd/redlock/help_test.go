@@ -59,6 +59,7 @@ func TestPagesAreShort(t *testing.T) {
 // The main page lists every topic, and no subcommand hides one by having the same name.
 func TestTopics(t *testing.T) {
 	root := newRoot()
+	checkLayout(t, "redlock", help(t))
 	for name := range topics(root) {
 		if verb, _, _ := root.Find([]string{name}); verb != root {
 			t.Errorf("topic %s has the name of a subcommand", name)
@@ -98,9 +99,14 @@ func help(t *testing.T, args ...string) string {
 	return text
 }
 
-// checkLayout checks that a page or a topic fits in 80 columns, and has no placeholder left.
+// checkLayout checks that a page or a topic fits in 80 columns, and has no placeholder or gap left.
 func checkLayout(t *testing.T, name, text string) {
 	t.Helper()
+	for _, gap := range []string{"\n\n\n", "(default )", "(default [])"} {
+		if strings.Contains(text, gap) {
+			t.Errorf("%s: contains %q", name, gap)
+		}
+	}
 	for line := range strings.Lines(text) {
 		if utf8.RuneCountInString(strings.TrimRight(line, "\n")) > report.TerminalWidth {
 			t.Errorf("%s: wider than %d columns: %s", name, report.TerminalWidth, line)

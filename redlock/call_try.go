@@ -56,6 +56,7 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 
 		now := clock.Now()
 		took := now.Sub(began)
+		left := c.retryBudget - now.Sub(first)
 		backoff := time.Duration(0)
 		undoTime := 100*time.Millisecond + 2*took
 		isSplit := seen.observe(now, failed, undoTime)
@@ -63,12 +64,12 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 		case failed.otherSlot:
 		case isSplit:
 			splits++
-			backoff = splitBackoff(took, splits)
+			backoff = splitBackoff(took, left, splits)
 		default: // Another owner has won.
 			return nil, failed
 		}
 
-		if splits == maxSplits || tries == maxTries || now.Sub(first)+backoff > c.retryBudget {
+		if splits == maxSplits || tries == maxTries || backoff > left {
 			return nil, failed
 		}
 		if failed := c.backOff(ctx, backoff, failed); failed != nil {
@@ -77,12 +78,19 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 	}
 }
 
-// splitBackoff returns how long to wait after a call's latest split vote, whose round lasted for took.
+// splitBackoff returns how long to wait after a call's latest split vote, whose round lasted for took. left is
+// the rest of the call's retry budget.
 //
 // The random part begins once the round has been undone. Every retry before that would wait for the undo, so they
 // would all leave together, and split the vote again. The slowest of ten processes then needs 17 round trips, not 4.
-func splitBackoff(took time.Duration, splits int) time.Duration {
+func splitBackoff(took, left time.Duration, splits int) time.Duration {
 	longest := took << min(splits, 3)
+	// A round that has waited for a hung node can use up much of a job's budget. If all rivals gave up for that
+	// reason, nobody would run the job.
+	if 0 < left && left < longest {
+		return rand.N(left)
+	}
+
 	// The lower bound spreads out the retries after a very fast round, and rand.N panics on 0.
 	return took + rand.N(max(longest-took, time.Millisecond))
 }

@@ -27,6 +27,9 @@ type othersWait struct {
 	mayBeQueuedOn quorum.Set            // nodes that may have this process in their wait queues
 	asking        *node.Owner           // owner of the latest round, or nil; see recordAsked
 	reservedOn    map[string]quorum.Set // for each key, the nodes that have reserved it for this process
+	// mayHaveLeft is set if a round without a place has begun since the latest one with a place. It may have
+	// used a reservation, and so this process's queue entry, whatever the earlier round's replies say.
+	mayHaveLeft bool
 }
 
 // newOthersWait starts waiting for other processes to release r.
@@ -71,6 +74,7 @@ func (o *othersWait) beginRound(owner *node.Owner) *node.Place {
 
 	o.recordAsked()
 	o.asking = owner
+	o.mayHaveLeft = false
 	place := o.place
 	place.Reserve = o.core.reservationTime().Milliseconds()
 	return &place
@@ -91,7 +95,7 @@ func (o *othersWait) recordFailure(now clock.Instant, failed *failure, turns *pr
 		Took:     failed.took,
 		Delay:    o.core.ofMajority((*node.Node).Delay),
 		Replies:  failed.replies,
-		Queued:   failed.queued,
+		Queued:   failed.queued && !o.mayHaveLeft,
 		Waits:    o.core.waitingQueues,
 		Poll:     failed.otherSlot || failed.isNextAfterPlainHolder(), // In neither case is a notification sent.
 		Deferred: takesTurns && turns.Defers(),

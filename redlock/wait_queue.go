@@ -273,6 +273,7 @@ func (q *localQueue) beginRound(owner *node.Owner) *node.Place {
 		return nil
 	case q.rounds > 1: // Concurrent rounds would reach the queues in different orders, and split the reservations.
 		q.others.wait.BeginRound()
+		q.others.mayHaveLeft = true
 		return nil
 	}
 	return q.others.beginRound(owner)

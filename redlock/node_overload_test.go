@@ -160,6 +160,28 @@ func TestOverloadedFleetKeepsLocking(t *testing.T) {
 	})
 }
 
+// If the work is long, it takes a larger fleet to saturate the nodes, and the usual pauses cannot hold that fleet back.
+func TestLargeFleetPausesForLonger(t *testing.T) {
+	testutil.Long(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := startCrowd(t, lockSetup{nodes: 3, cfg: redlock.Config{Logger: silent}}, 100)
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		c.start(ctx, c.lockers, func(ctx context.Context, l *redlock.Locker, work workFunc) error {
+			return workCalls["Do"](ctx, l, fmt.Sprintf("%p", l), func(ctx context.Context) error {
+				time.Sleep(time.Second)
+				return work(ctx)
+			})
+		})
+
+		time.Sleep(20 * time.Second)
+		capacity := int64(time.Minute / (3 * scriptTime)) // Each lock needs a grant, a renewal and a release.
+		if got := c.locksDuring(time.Minute); got < capacity*2/5 {
+			t.Errorf("the fleet got %d locks in a minute, want at least 40%% of %d", got, capacity)
+		}
+	})
+}
+
 // While a large fleet begins to wait for one key, its requests leave the nodes time to hand the key over.
 func TestWaitersDoNotCrowdOutTheHandoff(t *testing.T) {
 	testutil.Long(t)

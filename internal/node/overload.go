@@ -29,14 +29,16 @@ const (
 	// A pause lasts for a random time between these two numbers of timeouts, or 2 to 9 s by default. A fleet of ten
 	// times the size that saturates its nodes then sees round trips of about 200 ms. Shorter pauses let them exceed
 	// 400 ms, where votes need a confirmation that doubles the cost of a lock (R2). Longer ones would keep latency
-	// high for more than a TTL after an overload. Pauses in proportion to the delay made the fleet oscillate.
+	// high for more than a TTL after an overload. Pauses in proportion to every delay made the fleet oscillate.
 	shortestPause, longestPause = 4, 18
+	// mostStretch limits [Node.nextPause].
+	mostStretch = 4
 	// enoughCalm is how many batches in a row must meet no queue for an overload to be over.
 	enoughCalm = 12
 	// enoughForDistance is how many batches of an overload it takes to conclude that the route has become longer. A
 	// queue varies, so the shortest of that many round trips contains little of it.
 	enoughForDistance = 2 * enoughCalm
-	// rememberFor is how many timeouts a delay is remembered. It must exceed longestPause.
+	// rememberFor is how many timeouts a delay is remembered. An overload is also remembered throughout a pause.
 	rememberFor = 24
 )
 
@@ -162,15 +164,14 @@ func (s *sender) judgeLoad(now time.Duration, batch []pending, count int) {
 	ownTime := timeout / 4 * time.Duration(min(count, s.limit)) / time.Duration(s.limit)
 	hasQueue := n.Delay()-ownTime > timeout/4
 
-	isOverloaded := n.recordQueue(now, hasQueue)
-	l.isInDoubt = !isOverloaded && n.LastTrip() > timeout && l.previousTrip <= timeout
-
 	hasGrant := slices.ContainsFunc(batch, func(p pending) bool { return p.Op == protocol.Grant })
 	if hasGrant {
-		unit := min(timeout, connection.LongestUnit)
 		l.grantedAt = now
-		l.pause = shortestPause*unit + rand.N((longestPause-shortestPause)*unit)
+		l.pause = n.nextPause()
 	}
+
+	isOverloaded := n.recordQueue(now, hasQueue)
+	l.isInDoubt = !isOverloaded && n.LastTrip() > timeout && l.previousTrip <= timeout
 
 	// Even the first late grant starts a pause, or a whole fleet would ask once more before it knew. If the cause was
 	// a stall, the prompt reply to the grant's undo ends that pause.
@@ -181,6 +182,21 @@ func (s *sender) judgeLoad(now time.Duration, batch []pending, count int) {
 	} else {
 		n.endPause(now)
 	}
+}
+
+// nextPause returns how long to pause after the grant that has just been answered.
+//
+// If that grant was late although it followed a pause, the usual pauses are too short for this fleet, so the next one
+// grows with the delay. Ten times the saturating load, with 1 s of work per lock, otherwise loses 1 to 3% of its leases.
+func (n *Node) nextPause() time.Duration {
+	unit := min(n.cfg.Timeout, connection.LongestUnit)
+	pause := shortestPause*unit + rand.N((longestPause-shortestPause)*unit)
+	if n.NextGrant() == 0 {
+		return pause
+	}
+
+	lateness := float64(n.LastTrip()) / float64(n.cfg.Timeout)
+	return time.Duration(float64(pause) * min(max(lateness, 1), mostStretch))
 }
 
 // recordQueue records whether a batch that has ended at now has met a queue, and returns [Node.IsOverloaded].
@@ -203,7 +219,7 @@ func (n *Node) recordQueue(now time.Duration, hasQueue bool) (isOverloaded bool)
 			"round_trip", n.LastTrip().Round(10*time.Millisecond))
 	}
 	if begins || wasOverloaded {
-		l.overloadedUntil.Store(int64(now + rememberFor*timeout))
+		l.overloadedUntil.Store(int64(now + max(rememberFor*timeout, l.pause+mostPatience*timeout)))
 	}
 	return begins || wasOverloaded
 }

@@ -51,10 +51,11 @@ func (v *view) assignReassignableByID(conf *Configuration) {
 // assignByPreviousAddr handles a server that shows no member's ID, because it may have lost its data. Its node keeps
 // its member if the nodes store that address for it. conf lacks the address if this client added it after reading conf.
 func (v *view) assignByPreviousAddr(conf *Configuration, previousAddrs map[string]string) {
+	storedAddrs := conf.storedAddrs(v.observed)
 	for _, member := range conf.all() {
+		stored := Member{Addrs: slices.Concat(member.Addrs, storedAddrs[member.ID])}
 		v.assignMatch(member, func(o observedState) bool {
 			mayHaveLostID := o.addr == previousAddrs[member.ID] && !conf.has(o.info.ID)
-			stored := Member{Addrs: conf.storedAddrsOf(member, v.observed)}
 			return mayHaveLostID && stored.HasAddr(o.addr)
 		})
 	}

@@ -189,7 +189,7 @@ func TestMasterNameWithAColon(t *testing.T) {
 
 	member := Member{ID: "a", Addrs: []string{"a:6379", name}}
 	list := &Configuration{Number: 1, Nodes: []Member{member}}
-	if got := list.addrsOf(member, nil); !slices.Equal(got, member.Addrs) {
+	if got := list.withAddrs(list.Nodes, nil)[0].Addrs; !slices.Equal(got, member.Addrs) {
 		t.Errorf("got %q, want %q", got, member.Addrs)
 	}
 }

@@ -89,6 +89,7 @@ func (v *view) propagateUnsaved(layout *Layout, decisions []decision) {
 		maps.DeleteFunc(v.unsaved, func(id string, _ int64) bool { return !layout.Conf.has(id) })
 	}
 
+	merged := v.unsaved.String()
 	for i := range layout.voterIndexes {
 		info := v.observed[i].info
 		decided := &decisions[i]
@@ -110,7 +111,7 @@ func (v *view) propagateUnsaved(layout *Layout, decisions []decision) {
 		// A pending update also makes the node run the info script, which removes a void mark.
 		if void || !maps.Equal(info.unsaved, v.unsaved) {
 			decided.update.UnsavedFrom = info.Unsaved
-			decided.update.Unsaved = v.unsaved.String()
+			decided.update.Unsaved = merged
 		}
 	}
 }

@@ -304,6 +304,34 @@ func TestTryLockWaitsForSlowNodes(t *testing.T) {
 	})
 }
 
+// A lock that is granted and then lost is worse than none, so a slow grant must leave time for the first renewal.
+func TestSlowGrantLeavesTimeToRenew(t *testing.T) {
+	const ttl = 5 * time.Second
+	granted := 0
+	for trip := 700 * time.Millisecond; trip < 2*time.Second; trip += 100 * time.Millisecond {
+		synctest.Test(t, func(t *testing.T) {
+			l, links := startNodes(t, 3).process(t, redlock.Config{TTL: ttl, NoRenew: true, Logger: silent}, 0)
+			mustUnlock(t, testutil.Lock(t, l, "connect"))
+			delayAnswers(links, trip)
+
+			for i := range 4 {
+				time.Sleep(10 * time.Second)
+				lease, err := l.TryLock(t.Context(), fmt.Sprint(i))
+				if err != nil {
+					continue
+				}
+				granted++
+				if left := lease.Left(); left < ttl/4 {
+					t.Errorf("with round trips of %v, a new lease has %v left, want at least %v", trip, left, ttl/4)
+				}
+			}
+		})
+	}
+	if granted == 0 {
+		t.Error("no lock was granted")
+	}
+}
+
 // A single stall causes no pause afterward, and does not delay the report of the next one.
 func TestStallIsNoOverload(t *testing.T) {
 	inEachSetup(t, bothModes(3), func(t *testing.T, s lockSetup) {

@@ -89,6 +89,11 @@ func (l *link) asking() {
 	now := clock.Now().Mono()
 	l.node.askedAt.Store(int64(now))
 	l.patience = l.node.patienceAt(now)
+
+	// No new lock waits for a node that is reconnecting. But Unlock soon gives up on it, unless it is found to be slow.
+	if down := l.node.Down(); down != nil && !nodeerr.IsSlow(down) {
+		l.patience = l.node.cfg.Timeout
+	}
 }
 
 func (l *link) heard() {

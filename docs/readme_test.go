@@ -70,16 +70,18 @@ func TestREADMEQuotesTheResults(t *testing.T) {
 	}
 }
 
-// The README names the machine on which its figures were measured.
+// The README names the hardware on which its figures were measured.
 func TestREADMENamesTheHardware(t *testing.T) {
 	machines := regexp.MustCompile("```\n(.+)\n(\\d+ cores),").FindAllStringSubmatch(read(t, "integration/peers/results.md"), -1)
-	if len(machines) != 1 {
-		t.Fatalf("the results name %d machines, want 1", len(machines))
+	if len(machines) == 0 {
+		t.Fatal("the results name no machine")
 	}
 
-	model, cores := machines[0][1], machines[0][2]
-	if !regexp.MustCompile(cores + ` of an? ` + regexp.QuoteMeta(model)).MatchString(read(t, "README.md")) {
-		t.Errorf("README.md does not say that its figures come from %s of %s", cores, model)
+	for _, machine := range machines {
+		model, cores := machine[1], machine[2]
+		if !regexp.MustCompile(cores + ` of an? ` + regexp.QuoteMeta(model)).MatchString(read(t, "README.md")) {
+			t.Errorf("README.md does not say that its figures come from %s of %s", cores, model)
+		}
 	}
 }
 

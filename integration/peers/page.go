@@ -204,14 +204,16 @@ func (r *runner) Machines() (all []string) {
 	return all
 }
 
-// Hardware is like Machines, but returns one line, without the versions of the servers and clients.
+// Hardware is like Machines, but returns one line, with only each kind of CPU and its number of cores.
 func (r *runner) Hardware() string {
-	var all []string
+	var kinds []string
 	for _, description := range r.Machines() {
-		hardware, _, _ := strings.Cut(description, "\nRedis server")
-		all = append(all, strings.ReplaceAll(strings.TrimSpace(hardware), "\n", ", "))
+		beforeVersions, _, _ := strings.Cut(description, " cores")
+		if kind := strings.ReplaceAll(beforeVersions, "\n", ", ") + " cores"; !slices.Contains(kinds, kind) {
+			kinds = append(kinds, kind)
+		}
 	}
-	return strings.Join(slices.Compact(all), "; ")
+	return strings.Join(kinds, "; ")
 }
 
 // machine returns the CPU and the versions of all servers and clients. It omits what it can't find

@@ -21,9 +21,9 @@ const (
 	throttleStall  = 2 * time.Second // The limit begins with a stall, during which every process makes a call.
 )
 
-// throttled lets a fleet lock distinct keys as fast as it can, on servers that are far too slow for that.
+// throttled lets a fleet lock distinct keys as fast as it can, on servers that a tenth of it would saturate.
 func throttled() workload {
-	w := fleet("throttled", "Overload on servers with a CPU limit", 600)
+	w := fleet("throttled", "Overload on servers with a CPU limit", 120)
 	w.Hold, w.minLength = 50*time.Millisecond, 30*time.Second
 	w.Leases, w.TTL = 20, redlock.DefaultTTL
 	w.throttled = true

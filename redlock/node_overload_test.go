@@ -305,30 +305,38 @@ func TestTryLockWaitsForSlowNodes(t *testing.T) {
 }
 
 // A lock that is granted and then lost is worse than none, so a slow grant must leave time for the first renewal.
+// That includes the write-back of its token, which matters most if NodeTimeout is a large part of the TTL.
 func TestSlowGrantLeavesTimeToRenew(t *testing.T) {
-	const ttl = 5 * time.Second
-	granted := 0
-	for trip := 700 * time.Millisecond; trip < 2*time.Second; trip += 100 * time.Millisecond {
-		synctest.Test(t, func(t *testing.T) {
-			l, links := startNodes(t, 3).process(t, redlock.Config{TTL: ttl, NoRenew: true, Logger: silent}, 0)
-			mustUnlock(t, testutil.Lock(t, l, "connect"))
-			delayAnswers(links, trip)
+	for _, cfg := range []redlock.Config{
+		{TTL: 3 * time.Second, NodeTimeout: 500 * time.Millisecond},
+		{TTL: 5 * time.Second, NodeTimeout: 500 * time.Millisecond},
+		{TTL: 10 * time.Second, NodeTimeout: 1500 * time.Millisecond},
+	} {
+		cfg.NoRenew = true
+		cfg.Logger = silent
+		granted := 0
+		for trip := cfg.TTL * 18 / 100; trip < cfg.TTL*2/5; trip += cfg.TTL / 50 {
+			synctest.Test(t, func(t *testing.T) {
+				l, links := startNodes(t, 3).process(t, cfg, 0)
+				mustUnlock(t, testutil.Lock(t, l, "connect"))
+				delayAnswers(links, trip)
 
-			for i := range 4 {
-				time.Sleep(10 * time.Second)
-				lease, err := l.TryLock(t.Context(), fmt.Sprint(i))
-				if err != nil {
-					continue
+				for i := range 4 {
+					time.Sleep(10 * time.Second)
+					lease, err := l.TryLock(t.Context(), fmt.Sprint(i))
+					if err != nil {
+						continue
+					}
+					granted++
+					if left := lease.Left(); left < cfg.TTL/3 {
+						t.Errorf("with round trips of %v, a new lease has %v left, want a third of %v", trip, left, cfg.TTL)
+					}
 				}
-				granted++
-				if left := lease.Left(); left < ttl/4 {
-					t.Errorf("with round trips of %v, a new lease has %v left, want at least %v", trip, left, ttl/4)
-				}
-			}
-		})
-	}
-	if granted == 0 {
-		t.Error("no lock was granted")
+			})
+		}
+		if granted == 0 {
+			t.Errorf("no lock was granted with a TTL of %v", cfg.TTL)
+		}
 	}
 }
 

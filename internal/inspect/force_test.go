@@ -39,11 +39,11 @@ func TestLateForce(t *testing.T) {
 		}
 		d.Close()
 		_ = stuck.Unlock(t.Context())
-		ticket := detach(t, l, "deploy")
+		next := testutil.Lock(t, l, "deploy") // A ticket would also be spared for its long expiry.
 		late.SetFault(memory.Healthy)
 		time.Sleep(time.Minute)
-		if _, err := l.Resume(t.Context(), ticket); err != nil {
-			t.Error(err)
+		if err := next.Err(); err != nil {
+			t.Errorf("the next lease has ended with %v, want it held", err)
 		}
 	})
 }

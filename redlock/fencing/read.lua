@@ -12,7 +12,7 @@ do
   local stored = redis.call('GET', key) or '0'
   local written = string.match(stored, '%.0*(%d+)$') or stored
   if tonumber(written) > fence then
-    return redis.error_reply('STALE ' .. written)
+    return redis.error_reply(stale_text or 'STALE ' .. written)
   elseif tonumber(stored) <= fence then
     redis.call('SET', key, string.format('%.0f', fence + 1) .. '.' .. string.rep('0', 20) .. written)
   end

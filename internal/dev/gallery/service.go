@@ -9,7 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/quorumlock/quorumlock/internal/timing"
 	"github.com/quorumlock/quorumlock/redlock"
 )
 
@@ -260,7 +259,13 @@ func logFault(err error) {
 	}
 }
 
+// sleep stands for work that watches ctx. Unlike timing.Sleep, it does not check ctx again once its time is up. That
+// check would stop a holder that resumes from a pause, and so hide the bugs.
 func sleep(ctx context.Context, d time.Duration) error {
-	timing.Sleep(ctx, d)
-	return context.Cause(ctx)
+	select {
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	case <-time.After(d):
+		return nil
+	}
 }

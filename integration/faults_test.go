@@ -20,8 +20,9 @@ import (
 // Whatever happens to the nodes, the guarantees hold: mutual exclusion, increasing fencing tokens, no
 // leftover keys, and a waiter acquires the lock soon after the fault. No attempt fails while a minority
 // is faulty, and none succeeds while a majority is.
+//
+// It runs alone. Other tests start so many processes that its short runs could stall throughout, and prove nothing.
 func TestFaults(t *testing.T) {
-	t.Parallel()
 	for name, group := range faults {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -64,6 +64,11 @@ func (t *slotTable) promisingLocked() (count int) {
 	return count
 }
 
+// isSharedLocked reports whether another process appears to hold a slot.
+func (t *slotTable) isSharedLocked() bool {
+	return slices.ContainsFunc(t.slots, func(e slotEntry) bool { return e.claims == 0 && e.news == slotTaken })
+}
+
 // claim returns the resource for a round: one of the most promising slots. If all appear to be taken, it guesses,
 // because the entries may be out of date. Other rounds avoid the slot until unclaim is called.
 func (t *slotTable) claim() *resource {

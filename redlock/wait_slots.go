@@ -21,7 +21,7 @@ func (q *localQueue) nextSlotAsker() *waiter {
 			return nil
 		}
 		if position >= q.rounds && !w.asks {
-			if w.resource.semaphore.promisingLocked() >= q.slotsForNextRound() {
+			if t := w.resource.semaphore; t.promisingLocked() >= q.slotsForNextRound(t) {
 				return w
 			}
 			return nil
@@ -32,8 +32,8 @@ func (q *localQueue) nextSlotAsker() *waiter {
 }
 
 // slotsForNextRound returns how many slots must appear to be free for one more round to start.
-func (q *localQueue) slotsForNextRound() int {
-	if q.others == nil {
+func (q *localQueue) slotsForNextRound(t *slotTable) int {
+	if q.others == nil || !t.isSharedLocked() { // A process also has to wait if it holds all slots itself.
 		return 1
 	}
 	return slotsPerRound * int(q.rounds)

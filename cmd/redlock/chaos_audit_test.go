@@ -15,7 +15,8 @@ import (
 )
 
 // counterTest returns a module with an ordinary short test, in which three instances increment a counter.
-// The environment variable BUG breaks it.
+// The environment variable BUG breaks it. It keeps locking for more than command.SettleTime after the first fault,
+// because the verdict would otherwise depend on how soon go test exits.
 func counterTest(t *testing.T) string {
 	return newService(t, map[string]string{"counter_test.go": `package service
 import ("os"; "sync"; "testing"; "time"; "github.com/quorumlock/quorumlock/redlock")
@@ -49,7 +50,7 @@ func TestCounter(t *testing.T) {
 				}
 				var read uint64
 				access(lease, func() { read = counter })
-				time.Sleep(5 * time.Millisecond)
+				time.Sleep(30 * time.Millisecond)
 				access(lease, func() { counter, writes = read+1, writes+1 })
 				lease.Unlock(ctx)
 			}

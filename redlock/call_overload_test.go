@@ -138,17 +138,19 @@ func TestTryAcquireFindsAFreeSlotAfterAPause(t *testing.T) {
 	}
 }
 
-// A burst of TryLock calls that the nodes can serve does not fail because it has paused first.
+// A burst of TryLock calls that the nodes can serve does not fail because it has paused first. About half of the
+// pauses end early enough to wake all calls at once.
 func TestBurstOfTryLocksAfterAPause(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	const count = 800
+	inPhases(t, 5, time.Second, func(t *testing.T, _ time.Duration) {
 		l, links := startNodes(t, 3).process(t, redlock.Config{}, 0)
 		sufferLateReplies(t, l, links, 200*time.Millisecond)
 		lockAndUnlock(t, l)
 
 		var failed atomic.Int32
 		var calls sync.WaitGroup
-		for i := range 300 {
-			time.Sleep(5 * time.Millisecond)
+		for i := range count {
+			time.Sleep(3 * time.Millisecond)
 			calls.Go(func() {
 				if lease, err := l.TryLock(t.Context(), fmt.Sprint(i)); err != nil {
 					failed.Add(1)
@@ -159,7 +161,25 @@ func TestBurstOfTryLocksAfterAPause(t *testing.T) {
 		}
 		calls.Wait()
 		if got := failed.Load(); got > 0 {
-			t.Errorf("%d of 300 calls to TryLock failed on free keys, want none", got)
+			t.Errorf("%d of %d calls to TryLock failed on free keys, want none", got, count)
+		}
+	})
+}
+
+// If a process's last grant met a queue but was not late, its pause is over one TTL later.
+func TestPauseEndsWithinOneTTL(t *testing.T) {
+	inPhases(t, 20, time.Second, func(t *testing.T, _ time.Duration) {
+		l, links := startNodes(t, 3).process(t, redlock.Config{}, 0)
+		sufferLateReplies(t, l, links, 200*time.Millisecond)
+		lockAndUnlock(t, l)
+		time.Sleep(time.Second) // The release meets the queue too.
+		delayAnswers(links, 0)
+		time.Sleep(redlock.DefaultTTL - time.Second)
+
+		began := time.Now()
+		mustUnlock(t, mustTryLock(t, l, "k"))
+		if took := time.Since(began); took > 0 {
+			t.Errorf("a lock took %v one TTL after the last one, want no pause", took)
 		}
 	})
 }

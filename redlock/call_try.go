@@ -39,7 +39,7 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 	var held *failure // the last round that another owner won
 	options := grantOptions{
 		mayReplace:     strings.Join(c.resource.ticket.owners(), " "),
-		permitDeadline: time.Now().Add(c.locker.cfg.NodeTimeout),
+		permitDeadline: time.Now().Add(c.permitTime(first)),
 	}
 
 	for tries, splits := 1, 0; ; tries++ {
@@ -76,6 +76,15 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 			return nil, failed
 		}
 	}
+}
+
+// permitTime returns how long tryAcquire waits for a permit from now on. That is as long as it would wait for a reply,
+// because the calls ahead of it are waiting for theirs, and all calls that have paused wake at once. Four timeouts of
+// the call's limit are left for the round.
+func (c *call) permitTime(now clock.Instant) time.Duration {
+	timeout := c.locker.cfg.NodeTimeout
+	left := c.slowLimit - 4*timeout - now.Sub(c.began)
+	return max(timeout, min(c.locker.group.Members.Load().Patience(), left))
 }
 
 // splitBackoff returns how long to wait after a call's latest split vote, whose round lasted for took. left is

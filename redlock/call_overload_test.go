@@ -142,28 +142,69 @@ func TestTryAcquireFindsAFreeSlotAfterAPause(t *testing.T) {
 // pauses end early enough to wake all calls at once.
 func TestBurstOfTryLocksAfterAPause(t *testing.T) {
 	const count = 800
-	inPhases(t, 5, time.Second, func(t *testing.T, _ time.Duration) {
-		l, links := startNodes(t, 3).process(t, redlock.Config{}, 0)
-		sufferLateReplies(t, l, links, 200*time.Millisecond)
-		lockAndUnlock(t, l)
+	for name, c := range map[string]struct{ down, slow int }{"all nodes slow": {0, 3}, "one down and one slow": {1, 1}} {
+		inPhases(t, 5, time.Second, func(t *testing.T, _ time.Duration) {
+			l, links := startNodes(t, 3).process(t, redlock.Config{}, 0)
+			lockAndUnlock(t, l)
+			setFault(links[:c.down], memory.Cut)
+			sufferLateReplies(t, l, links[c.down:c.down+c.slow], 200*time.Millisecond)
+			lockAndUnlock(t, l)
 
-		var failed atomic.Int32
-		var calls sync.WaitGroup
-		for i := range count {
-			time.Sleep(3 * time.Millisecond)
-			calls.Go(func() {
-				if lease, err := l.TryLock(t.Context(), fmt.Sprint(i)); err != nil {
-					failed.Add(1)
-				} else {
-					mustUnlock(t, lease)
-				}
-			})
-		}
-		calls.Wait()
-		if got := failed.Load(); got > 0 {
-			t.Errorf("%d of %d calls to TryLock failed on free keys, want none", got, count)
-		}
-	})
+			var failed atomic.Int32
+			var calls sync.WaitGroup
+			for i := range count {
+				time.Sleep(3 * time.Millisecond)
+				calls.Go(func() {
+					if lease, err := l.TryLock(t.Context(), fmt.Sprint(i)); err != nil {
+						failed.Add(1)
+					} else {
+						mustUnlock(t, lease)
+					}
+				})
+			}
+			calls.Wait()
+			if got := failed.Load(); got > 0 {
+				t.Errorf("%s: %d of %d calls to TryLock failed on free keys, want none", name, got, count)
+			}
+		})
+	}
+}
+
+// Once does not wait behind other calls until another process's run of the job has expired. Behind 2,000 calls it waits
+// for a permit, and behind 8,000 for admission first.
+func TestOnceDoesNotWaitPastTheKey(t *testing.T) {
+	const atLeast = time.Second
+	for _, count := range []int{2000, 8000} {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := startNodes(t, 3)
+			early, _ := nodes.process(t, redlock.Config{}, 0)
+			late, links := nodes.process(t, redlock.Config{}, 0)
+			lockAndUnlock(t, early)
+			sufferLateReplies(t, late, links, 200*time.Millisecond)
+			for range 10 { // This outlasts the first pause.
+				must(late.Holder(t.Context(), "other"))
+				time.Sleep(time.Second)
+			}
+
+			var burst sync.WaitGroup
+			defer burst.Wait()
+			for i := range count {
+				burst.Go(func() {
+					if lease, err := late.TryLock(t.Context(), fmt.Sprint(i)); err == nil {
+						mustUnlock(t, lease)
+					}
+				})
+			}
+			synctest.Wait()
+
+			runs := 0
+			job := func(context.Context) error { runs++; return nil }
+			testutil.Must(t, early.Once(t.Context(), "job", atLeast, job))
+			if err := late.Once(t.Context(), "job", atLeast, job); runs != 1 || !redlock.NotStarted(err) {
+				t.Errorf("behind %d calls, the job ran %d times, and the second Once returned %v; want one run", count, runs, err)
+			}
+		})
+	}
 }
 
 // If a process's last grant met a queue but was not late, its pause is over one TTL later.

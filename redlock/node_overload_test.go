@@ -150,19 +150,25 @@ func TestOverloadedFleetKeepsLocking(t *testing.T) {
 		endOverload()
 		endUsualLoad()
 		time.Sleep(redlock.DefaultTTL)
-		var slow []error
+		var slow []*redlock.Locker
 		for _, l := range c.lockers {
 			ctx, cancel := context.WithTimeout(t.Context(), 10*scriptTime)
-			if lease, err := l.TryLock(ctx, fmt.Sprintf("afterward/%p", l)); err != nil {
-				slow = append(slow, err)
-			} else {
-				mustUnlock(t, lease)
-			}
+			lease, err := l.TryLock(ctx, fmt.Sprintf("afterward/%p", l))
 			cancel()
+			if errors.Is(err, context.DeadlineExceeded) {
+				slow = append(slow, l)
+				continue
+			}
+			testutil.Must(t, err)
+			mustUnlock(t, lease)
 		}
+
 		// In about one run in a hundred, a late grant at the end of the overload makes its process pause for longer.
 		if len(slow) > 1 {
-			t.Errorf("%d processes were still slow one TTL after the overload, want at most one: %v", len(slow), slow)
+			t.Errorf("%d processes were still slow one TTL after the overload, want at most one", len(slow))
+		}
+		for _, l := range slow {
+			mustUnlock(t, mustTryLock(t, l, "later"))
 		}
 	})
 }

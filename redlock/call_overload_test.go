@@ -200,8 +200,8 @@ func TestOnceDoesNotWaitPastTheKey(t *testing.T) {
 			runs := 0
 			job := func(context.Context) error { runs++; return nil }
 			testutil.Must(t, early.Once(t.Context(), "job", atLeast, job))
-			if err := late.Once(t.Context(), "job", atLeast, job); runs != 1 || !redlock.NotStarted(err) {
-				t.Errorf("behind %d calls, the job ran %d times, and the second Once returned %v; want one run", count, runs, err)
+			if err := late.Once(t.Context(), "job", atLeast, job); runs != 1 || !errors.Is(err, redlock.ErrExpired) {
+				t.Errorf("behind %d calls, the job ran %d times, and the second Once returned %v; want one run and ErrExpired", count, runs, err)
 			}
 		})
 	}

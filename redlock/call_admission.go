@@ -3,6 +3,7 @@ package redlock
 import (
 	"context"
 	"runtime"
+	"time"
 )
 
 // maxAdmitted limits the number of calls that have started but have not yet returned or gone to
@@ -19,11 +20,11 @@ type admission chan struct{}
 
 func newAdmission() admission { return make(admission, maxAdmitted) }
 
-// admit blocks until the call is admitted, and returns false if ctx is canceled first. It need not
-// watch for Close, which makes the admitted calls return and thereby unblocks the rest.
-func (gate admission) admit(ctx context.Context) bool {
+// admit blocks until the call is admitted, and returns false if ctx is canceled or limit elapses first. A limit
+// of 0 means none. It need not watch for Close, which makes the admitted calls return and thereby unblocks the rest.
+func (gate admission) admit(ctx context.Context, limit time.Duration) bool {
 	done := ctx.Done()
-	if done == nil {
+	if done == nil && limit == 0 {
 		gate <- struct{}{}
 		return true
 	}
@@ -32,9 +33,16 @@ func (gate admission) admit(ctx context.Context) bool {
 		return true
 	default: // Only calls that must block pay for the more expensive select below.
 	}
+
+	var late <-chan time.Time
+	if limit != 0 {
+		late = time.After(limit)
+	}
 	select {
 	case gate <- struct{}{}:
 		return true
+	case <-late:
+		return false
 	case <-done:
 		return false
 	}

@@ -171,16 +171,22 @@ func TestBurstOfTryLocksAfterAPause(t *testing.T) {
 }
 
 // Once does not wait behind other calls until another process's run of the job has expired. Behind 2,000 calls it waits
-// for a permit, and behind 8,000 for admission first.
+// for a permit, and behind more of them for admission first.
 func TestOnceDoesNotWaitPastTheKey(t *testing.T) {
-	const atLeast = time.Second
-	for _, count := range []int{2000, 8000} {
+	for _, test := range []struct {
+		atLeast, roundTrip time.Duration
+		calls              int
+	}{
+		{time.Second, 200 * time.Millisecond, 2000},
+		{time.Second, 200 * time.Millisecond, 8000},
+		{200 * time.Millisecond, 20 * time.Millisecond, 30000},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			nodes := startNodes(t, 3)
 			early, _ := nodes.process(t, redlock.Config{}, 0)
 			late, links := nodes.process(t, redlock.Config{}, 0)
 			lockAndUnlock(t, early)
-			sufferLateReplies(t, late, links, 200*time.Millisecond)
+			sufferLateReplies(t, late, links, test.roundTrip)
 			for range 10 { // This outlasts the first pause.
 				must(late.Holder(t.Context(), "other"))
 				time.Sleep(time.Second)
@@ -188,7 +194,7 @@ func TestOnceDoesNotWaitPastTheKey(t *testing.T) {
 
 			var burst sync.WaitGroup
 			defer burst.Wait()
-			for i := range count {
+			for i := range test.calls {
 				burst.Go(func() {
 					if lease, err := late.TryLock(t.Context(), fmt.Sprint(i)); err == nil {
 						mustUnlock(t, lease)
@@ -199,9 +205,73 @@ func TestOnceDoesNotWaitPastTheKey(t *testing.T) {
 
 			runs := 0
 			job := func(context.Context) error { runs++; return nil }
-			testutil.Must(t, early.Once(t.Context(), "job", atLeast, job))
-			if err := late.Once(t.Context(), "job", atLeast, job); runs != 1 || !errors.Is(err, redlock.ErrExpired) {
-				t.Errorf("behind %d calls, the job ran %d times, and the second Once returned %v; want one run and ErrExpired", count, runs, err)
+			testutil.Must(t, early.Once(t.Context(), "job", test.atLeast, job))
+			if err := late.Once(t.Context(), "job", test.atLeast, job); runs != 1 || !errors.Is(err, redlock.ErrExpired) {
+				t.Errorf("%+v: the job ran %d times, and the second Once returned %v; want one run and ErrExpired", test, runs, err)
+			}
+		})
+	}
+}
+
+// A call to Once that is delayed before its first round does not retry a split vote until the winner's key has expired.
+// The vote appears to be split because each process can reach only two of the three nodes.
+func TestDelayedOnceDoesNotRetryPastTheKey(t *testing.T) {
+	const atLeast = 200 * time.Millisecond
+	inPhases(t, 20, 2*time.Millisecond, func(t *testing.T, phase time.Duration) {
+		delay := func(ctx context.Context, _ redlock.Began) context.Context {
+			time.Sleep(atLeast - phase)
+			return ctx
+		}
+		nodes := startNodes(t, 3)
+		early, earlyLinks := nodes.process(t, redlock.Config{}, 0)
+		late, lateLinks := nodes.process(t, redlock.Config{Observer: &redlock.Observer{Began: delay}}, atLeast/10)
+		lockAndUnlock(t, early)
+		lockAndUnlock(t, late)
+		setFault(earlyLinks[:1], memory.Cut)
+		setFault(lateLinks[2:], memory.Cut)
+
+		runs := 0
+		job := func(context.Context) error { runs++; return nil }
+		testutil.Must(t, early.Once(t.Context(), "job", atLeast, job))
+		if err := late.Once(t.Context(), "job", atLeast, job); runs != 1 || !errors.Is(err, redlock.ErrHeld) {
+			t.Errorf("the job ran %d times, and the second Once returned %v; want one run and ErrHeld", runs, err)
+		}
+	})
+}
+
+// If a burst of jobs makes Once give up, either of the changelog's remedies lets all of them run.
+func TestBurstOfJobs(t *testing.T) {
+	const jobs = 8000
+	for name, test := range map[string]struct {
+		atLeast time.Duration
+		batch   int
+		wantAll bool
+	}{
+		"all at once":      {time.Second, jobs, false},
+		"smaller batches":  {time.Second, 500, true},
+		"a longer atLeast": {time.Minute, jobs, true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l, _ := startNodes(t, 3).process(t, redlock.Config{}, 100*time.Millisecond)
+			lockAndUnlock(t, l)
+
+			var runs, gaveUp atomic.Int32
+			job := func(context.Context) error { runs.Add(1); return nil }
+			var calls sync.WaitGroup
+			for i := 1; i <= jobs; i++ {
+				calls.Go(func() {
+					if err := l.Once(t.Context(), fmt.Sprint(i), test.atLeast, job); errors.Is(err, redlock.ErrExpired) {
+						gaveUp.Add(1)
+					}
+				})
+				if i%test.batch == 0 {
+					calls.Wait()
+				}
+			}
+
+			if runs.Load()+gaveUp.Load() != jobs || (runs.Load() == jobs) != test.wantAll {
+				t.Errorf("%s: of %d jobs, %d ran and %d failed with ErrExpired; want no other result, and all to run: %t",
+					name, jobs, runs.Load(), gaveUp.Load(), test.wantAll)
 			}
 		})
 	}

@@ -41,6 +41,10 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 		mayReplace:     strings.Join(c.resource.ticket.owners(), " "),
 		permitDeadline: time.Now().Add(c.permitTime(first)),
 	}
+	budgetStart := first
+	if c.strategy == onceStrategy { // Another process's key has been running out since the call began.
+		budgetStart = c.began
+	}
 
 	for tries, splits := 1, 0; ; tries++ {
 		began := clock.Now()
@@ -56,7 +60,7 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 
 		now := clock.Now()
 		took := now.Sub(began)
-		left := c.retryBudget - now.Sub(first)
+		left := c.retryBudget - now.Sub(budgetStart)
 		backoff := time.Duration(0)
 		undoTime := 100*time.Millisecond + 2*took
 		isSplit := seen.observe(now, failed, undoTime)
@@ -84,7 +88,11 @@ func (c *call) tryAcquire(ctx context.Context) (*Lease, *failure) {
 func (c *call) permitTime(now clock.Instant) time.Duration {
 	timeout := c.locker.cfg.NodeTimeout
 	left := c.slowLimit - 4*timeout - now.Sub(c.began)
-	return max(timeout, min(c.locker.group.Members.Load().Patience(), left))
+	wait := max(timeout, min(c.locker.group.Members.Load().Patience(), left))
+	if c.queueLimit != 0 {
+		return min(wait, c.queueLimit-now.Sub(c.began))
+	}
+	return wait
 }
 
 // splitBackoff returns how long to wait after a call's latest split vote, whose round lasted for took. left is

@@ -64,7 +64,7 @@ func (d delivery) signalFor(p descendant) syscall.Signal {
 func (d delivery) isTold(p descendant) bool { return d.told[member{p.pid, p.group}] }
 
 // roots returns this process's children, except for daemons and the --stop command. The caller must hold mu.
-func (g *guard) roots() []descendant { return g.family.roots(os.Getpid()) }
+func (g *guard) roots() []descendant { return g.family.roots(os.Getpid(), sessionOf(0)) }
 
 // record completes the description of a signal for the command, and remembers it. The caller must hold mu.
 func (g *guard) record(d delivery) delivery {

@@ -289,7 +289,12 @@ func (c *cell) followAdvice() bool {
 	if !strings.Contains(c.said, "unlock --force") {
 		return false
 	}
-	c.must("unlock", "--force", tableKey)
+
+	args := []string{"unlock", "--force", tableKey}
+	if strings.Contains(c.said, "--max-ttl") {
+		args = append(args, "--max-ttl", maxTTL.String())
+	}
+	c.must(args...)
 	time.Sleep(restartWait)
 	return true
 }

@@ -290,6 +290,9 @@ func (c *cell) followAdvice() bool {
 		return false
 	}
 
+	if strings.Contains(c.said, "redlock status") {
+		c.must("status", tableKey)
+	}
 	args := []string{"unlock", "--force", tableKey}
 	if strings.Contains(c.said, "--max-ttl") {
 		args = append(args, "--max-ttl", maxTTL.String())

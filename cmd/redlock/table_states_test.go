@@ -291,7 +291,9 @@ func (c *cell) followAdvice() bool {
 	}
 
 	if strings.Contains(c.said, "redlock status") {
-		c.must("status", tableKey)
+		if status := c.must("status", tableKey); !strings.Contains(status, "held by") {
+			c.Errorf("redlock status printed %q, want a holder, without which the advice does not apply", status)
+		}
 	}
 	args := []string{"unlock", "--force", tableKey}
 	if strings.Contains(c.said, "--max-ttl") {

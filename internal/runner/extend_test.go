@@ -197,3 +197,27 @@ func TestCommandOutlivesSlowNodes(t *testing.T) {
 		}
 	})
 }
+
+// A loss is reported if a renewal notices it, but the command exits before the run next reads the lease.
+func TestLossJustBeforeTheExitIsReported(t *testing.T) {
+	for _, mode := range []redlock.Mode{redlock.Fenced, redlock.Plain} {
+		for _, atLeast := range []time.Duration{0, time.Second} {
+			synctest.Test(t, func(t *testing.T) {
+				nodes := redlocktest.Start(t, 3)
+				var logged []string
+				r := &run{Spec: Spec{Keys: []string{"k"}, AtLeast: atLeast}, locker: nodes.Locker(redlock.Config{Mode: mode})}
+				r.log = func(line string) { logged = append(logged, line) }
+
+				_ = r.underLock(t.Context(), func(lease *redlock.Lease) {
+					for _, client := range nodes.Clients() {
+						testutil.Must(t, client.Set(t.Context(), "k", "pears", 0).Err())
+					}
+					<-lease.Done()
+				})
+				if len(logged) != 1 || !strings.Contains(logged[0], "the key was overwritten") {
+					t.Errorf("%v with AtLeast %v: logged %q, want one line about the overwritten key", mode, atLeast, logged)
+				}
+			})
+		}
+	}
+}

@@ -290,9 +290,12 @@ func (c *cell) followAdvice() bool {
 		return false
 	}
 
-	if strings.Contains(c.said, "redlock status") {
+	if before, _, _ := strings.Cut(c.said, "unlock --force"); !strings.Contains(before, "stop all work") {
+		c.Errorf("the advice is %q, want it to stop a later holder's work before it forces the key", c.said)
+	}
+	if c.op.given.ticket {
 		if status := c.must("status", tableKey); !strings.Contains(status, "held by") {
-			c.Errorf("redlock status printed %q, want a holder, without which the advice does not apply", status)
+			c.Errorf("redlock status printed %q, want a holder for --force to revoke", status)
 		}
 	}
 	args := []string{"unlock", "--force", tableKey}

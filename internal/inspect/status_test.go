@@ -118,7 +118,10 @@ func (g realGroup) failOver() (master, other *testbed.Server) {
 		return "Role:" + n.Role
 	})
 	host, port, _ := net.SplitHostPort(master.Addr())
-	g.send([]*testbed.Server{g.servers[0], other}, "REPLICAOF", host, port)
+	for _, s := range []*testbed.Server{g.servers[0], other} {
+		// Sentinel may be reconfiguring the server at this moment, and closes its clients' connections when it does.
+		g.await("<nil>", func() any { return s.Command(g.Context(), "REPLICAOF", host, port).Err() })
+	}
 	return master, other
 }
 

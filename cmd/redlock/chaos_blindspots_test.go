@@ -97,9 +97,10 @@ func TestChaosBlindSpotsCanBeRemoved(t *testing.T) {
 	dir := newService(t, map[string]string{"main.go": everyLock})
 	buildService(t, dir)
 
+	// With every kind of lock, the service runs for 30 s, so that each has enough overlaps even if the machine stalls.
 	const everything = "worker reader semaphore set nested ticket job leader spread"
 	for name, c := range map[string]struct{ preset, env, args, want string }{
-		"stale holders":         {"stale-holder", "", "8s " + everything, ""},
+		"stale holders":         {"stale-holder", "", "30s " + everything, ""},
 		"a stale leader":        {"stale-holder", "", "4s leader", ""},
 		"an outage":             {"kill-majority", "", "30s " + everything, ""},
 		"an outage of a leader": {"kill-majority", "", "30s leader", ""},

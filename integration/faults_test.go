@@ -20,8 +20,6 @@ import (
 // Whatever happens to the nodes, the guarantees hold: mutual exclusion, increasing fencing tokens, no
 // leftover keys, and a waiter acquires the lock soon after the fault. No attempt fails while a minority
 // is faulty, and none succeeds while a majority is.
-//
-// It runs alone. Other tests start so many processes that its short runs could stall throughout, and prove nothing.
 func TestFaults(t *testing.T) {
 	for name, group := range faults {
 		t.Run(name, func(t *testing.T) {
@@ -93,6 +91,9 @@ var playing = make(chan struct{}, runtime.GOMAXPROCS(0))
 
 // play runs a chaos test whose workers are processes of this test binary. It fails the test unless every
 // guarantee was exercised and held.
+//
+// A top-level test that uses play must not call t.Parallel. The other tests start so many processes that a run
+// could stall throughout and prove nothing, or lose a lease without any fault, because its TTL is only a second.
 func play(t *testing.T, cfg chaos.Config) *chaos.Report {
 	testutil.Long(t)
 	playing <- struct{}{}
@@ -108,8 +109,9 @@ func play(t *testing.T, cfg chaos.Config) *chaos.Report {
 	for _, r := range report.Verdict.Results {
 		t.Logf("%-4s %-12s %s %v", r.Outcome, r.Name, r.Saw, r.Problems)
 	}
+	t.Logf("stalls: %v", report.History.Stalls)
 	if report.Verdict.Outcome != history.Pass {
-		t.Errorf("got the verdict %s (troubles: %q; stalls: %v)", report.Verdict.Outcome, report.Verdict.Why, report.History.Stalls)
+		t.Errorf("got the verdict %s (troubles: %q)", report.Verdict.Outcome, report.Verdict.Why)
 	}
 	return report
 }

@@ -13,7 +13,6 @@ import (
 // When the container of a master with two replicas is killed, no locks are granted until Sentinel has
 // promoted a replica. Locking resumes after the restart wait, and all guarantees hold.
 func TestSentinelMasterIsKilled(t *testing.T) {
-	t.Parallel()
 	cost := killMaster(t, testbed.Sentinel, 13*time.Second, map[string]int{"outage": 1, "notice": 1})
 	if cost.Fault.Failover <= 0 {
 		t.Errorf("got the fault %+v, want a failover", cost.Fault)
@@ -23,7 +22,6 @@ func TestSentinelMasterIsKilled(t *testing.T) {
 // When the container of a cluster master is killed, the other two shards stay available: no lease is
 // lost, and no client waits for the failover.
 func TestClusterMasterIsKilled(t *testing.T) {
-	t.Parallel()
 	cost := killMaster(t, testbed.Cluster, 9*time.Second, nil)
 	if cost.Lost > 0 || cost.Gap >= cost.Fault.Failover {
 		t.Errorf("lost %d leases, and went %v without a lock in a failover of %v", cost.Lost, cost.Gap, cost.Fault.Failover)
